@@ -1,4 +1,4 @@
-"""The backends, one package each. A package is imported only when a URL selects it."""
+"""One subpackage per backend. A subpackage is imported only when a URL selects its backend."""
 
 from __future__ import annotations
 
@@ -49,9 +49,10 @@ def create_factory(url: str) -> BackendFactory:
 
 
 def create_diagnostics_factory(urls: Sequence[str]) -> BackendFactory:
-    """Return a factory for one server, or for a quorum that has not been validated.
+    """Return the factory that `diagnose()` uses for one server or for several Redlock nodes.
 
-    `diagnose()` reports too few or duplicate nodes as findings, so they must not raise here.
+    The list of Redlock nodes is not validated. If it is too short or contains duplicates,
+    `diagnose()` must report that as a finding instead of raising an exception.
     """
     if len(urls) == 1:
         return create_factory(urls[0])
@@ -61,10 +62,11 @@ def create_diagnostics_factory(urls: Sequence[str]) -> BackendFactory:
 
 
 def validate_server_url(url: str) -> None:
-    """Check that `url` addresses a real server, which `memory://` does not.
+    """Check that `url` is the URL of a real server. `memory://` URLs are rejected.
 
     Raises:
-        ValueError, RuntimeError: As for `create_factory()`.
+        ValueError: The URL is invalid.
+        RuntimeError: The backend needs a package that is not installed.
     """
     if is_redis_url(url):
         from .redis.factory import create_server_client
@@ -75,7 +77,7 @@ def validate_server_url(url: str) -> None:
 
 
 def is_redis_url(url: str) -> bool:
-    """Return whether `url` selects the Redis backend, as any unknown scheme does."""
+    """Return whether `url` selects the Redis backend. Unknown schemes also select Redis."""
     return _get_backend_package(url) == "redis"
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class DiagnosticsConfig:
-    """The lock settings that the checks are evaluated against."""
+    """The lock settings that the diagnostic checks assume. Durations are in seconds."""
 
     ttl: float = 30.0
     prefix: str = "aiodlock:"
@@ -17,7 +17,7 @@ class DiagnosticsConfig:
 
 
 def classify_latency(latencies_s: Sequence[float], config: DiagnosticsConfig) -> tuple[str, str]:
-    """Return the finding ID and the text for a set of latency samples."""
+    """Rate the measured latencies, and return the finding ID and a summary of the samples."""
     worst_s = max(latencies_s)
     detail = (
         f"median {format_seconds(statistics.median(latencies_s))},"
@@ -29,7 +29,7 @@ def classify_latency(latencies_s: Sequence[float], config: DiagnosticsConfig) ->
 
 
 def compute_slow_threshold(config: DiagnosticsConfig) -> float:
-    """Return the latency in seconds from which a request counts as slow."""
+    """Return the latency, in seconds, at or above which a request is reported as slow."""
     return min(config.ttl / 10, config.request_timeout / 2)
 
 

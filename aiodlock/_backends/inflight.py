@@ -4,8 +4,8 @@ A request that has been sent cannot be recalled. If it were cancelled together w
 client would never learn its outcome. Each request therefore runs in its own task, which ends when
 the response arrives or the request times out. The caller only waits for that task.
 
-The Redis backend does not use this module, because a Redis request is a future that the connection
-resolves.
+The Redis backend does not need this module. It represents each request as a future that the
+connection resolves, so its requests need no tasks.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _RETRY_DELAY_S: Final = 0.05
 
 
 class InflightRequests:
-    """The tasks of unfinished requests. Each runs for at most `request_timeout` seconds."""
+    """Runs each request in its own task, for at most `request_timeout` seconds."""
 
     def __init__(self, request_timeout: float) -> None:
         self._request_timeout = request_timeout
@@ -42,9 +42,13 @@ class InflightRequests:
         def on_done(task: asyncio.Task[_T]) -> None:
             self._tasks.discard(task)
             if task.cancelled():
-                request.close()  # The task may have been cancelled before it started.
+                # If the task was cancelled before it started, the coroutine was never awaited.
+                # Close it to avoid a warning.
+                request.close()
             else:
-                task.exception()  # Mark the error as retrieved; the caller may be gone.
+                # The caller may have stopped waiting. Retrieve the exception so that asyncio does
+                # not log it.
+                task.exception()
 
         task = asyncio.create_task(run_with_timeout(), name="aiodlock request")
         self._tasks.add(task)
@@ -58,7 +62,9 @@ class InflightRequests:
 
 
 async def wait_for_reply(request: asyncio.Future[_T], timeout: float) -> _T:
-    """Return the result of `request`, without cancelling it on timeout or cancellation.
+    """Wait for `request` and return its result.
+
+    The request keeps running if the wait times out or the caller is cancelled.
 
     Raises:
         TransientError: The request did not finish within `timeout` seconds, or was cancelled.

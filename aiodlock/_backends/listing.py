@@ -16,7 +16,8 @@ def get_literal_prefix(pattern: str) -> str:
 
 def filter_names(names: Iterable[str | None], pattern: str) -> set[str]:
     """Return the names that match `pattern`."""
-    pattern = pattern.replace("[^", "[!")  # SCAN and many shells accept both spellings.
+    # Redis SCAN and many shells accept both `[^a]` and `[!a]`, but fnmatch accepts only `[!a]`.
+    pattern = pattern.replace("[^", "[!")
     return {name for name in names if name is not None and fnmatch.fnmatchcase(name, pattern)}
 
 

@@ -22,11 +22,14 @@ _T = TypeVar("_T")
 
 
 class ServerAddress(NamedTuple):
-    """One address of a URL's endpoint. Connect to `ip`, but verify TLS against `endpoint.host`."""
+    """One IP address of a host in the URL.
+
+    Clients connect to `ip`, but verify the TLS certificate against `endpoint.host`.
+    """
 
     endpoint: Endpoint
     ip: str = ""
-    """Empty until the host name has been resolved."""
+    """The IP address, or an empty string if the host name has not been resolved yet."""
 
     def __str__(self) -> str:
         suffix = "" if self.ip in ("", self.endpoint.host) else f" ({self.ip})"
@@ -34,7 +37,9 @@ class ServerAddress(NamedTuple):
 
 
 async def resolve_endpoint(endpoint: Endpoint) -> list[ServerAddress]:
-    """Return the endpoint's addresses in resolver order. The caller must apply a timeout.
+    """Return the endpoint's addresses, in the order in which the system resolver lists them.
+
+    This function has no timeout, so the caller must apply one.
 
     Raises:
         OSError: The host name could not be resolved.
@@ -45,7 +50,8 @@ async def resolve_endpoint(endpoint: Endpoint) -> list[ServerAddress]:
     records = await asyncio.get_running_loop().getaddrinfo(*endpoint, type=socket.SOCK_STREAM)
     if not records:
         raise OSError("the host name has no addresses")
-    # Numeric formatting does no I/O, and keeps the scope of a link-local IPv6 address.
+    # With these flags, getnameinfo() does no I/O. It is used because it includes the scope ID of a
+    # link-local IPv6 address in the result.
     flags = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
     ips = dict.fromkeys(socket.getnameinfo(record[4], flags)[0] for record in records)
     return [ServerAddress(endpoint, ip) for ip in ips]
@@ -54,8 +60,8 @@ async def resolve_endpoint(endpoint: Endpoint) -> list[ServerAddress]:
 class AddressRotation:
     """The known addresses of a cluster, in the order in which to try them.
 
-    A host name is resolved only when its turn comes, so a slow or failing lookup counts as the
-    failure of one server.
+    A host name is resolved only when the client is about to connect to it. A slow or failed lookup
+    therefore affects only that host, and the client moves on to the next one.
     """
 
     def __init__(self, endpoints: Iterable[Endpoint]) -> None:
@@ -70,14 +76,15 @@ class AddressRotation:
         return self._addresses[0]
 
     def skip(self, address: ServerAddress) -> None:
-        """Move on from a failed address, unless another caller already has."""
+        """Switch to the next address after `address` failed, unless it is no longer current."""
         if address == self.current:
             self._addresses.rotate(-1)
 
     async def refresh(self) -> ServerAddress:
         """Resolve the current host name again, and return the address to connect to.
 
-        Addresses that still exist keep their order, so a failed one stays at the back.
+        Addresses that were already known keep their order, so an address that recently failed is
+        still tried last.
 
         Raises:
             OSError: The host name could not be resolved.
@@ -94,7 +101,7 @@ class AddressRotation:
 
 
 class FixedAddress(AddressRotation):
-    """A single resolved address, for talking to one particular server."""
+    """An `AddressRotation` with a single address, used to connect to one specific server."""
 
     def __init__(self, address: ServerAddress) -> None:
         self._addresses = deque([address])
@@ -108,8 +115,9 @@ async def probe_servers(
 ) -> list[_T | TransientError]:
     """Call `probe` concurrently for every server, and return each result or `TransientError`.
 
-    A name such as `localhost` lists the same server under IPv4 and IPv6, so only the family with
-    more responding servers is reported. `timeout` limits each lookup, in seconds.
+    A host name such as `localhost` resolves to an IPv4 and an IPv6 address of the same server. To
+    avoid counting that server twice, only one address family is reported per host name: the one in
+    which more servers responded. `timeout` limits each DNS lookup, in seconds.
     """
 
     async def probe_endpoint(endpoint: Endpoint) -> list[_T | BaseException]:

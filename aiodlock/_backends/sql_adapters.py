@@ -16,7 +16,7 @@ Row = Sequence[Any] | None
 
 
 class SqlAdapter(Protocol):
-    """The part of a database connection that `SqlFence` and `Lease.guard()` need."""
+    """The database connection methods that `SqlFence` and `Lease.guard()` need."""
 
     placeholders: tuple[str, str, str]
     """The placeholders for a statement's first three parameters."""
@@ -34,7 +34,8 @@ class SqlAdapter(Protocol):
 async def create_sql_adapter(connection: object) -> SqlAdapter:
     """Return the adapter for a user's connection or session.
 
-    Imports no driver: an object can only belong to a library that is already imported.
+    No database driver is imported here. If the user has a connection from a driver, that driver
+    must already be in `sys.modules`.
     """
     if _is_instance(connection, "sqlalchemy.ext.asyncio", "AsyncSession", "async_scoped_session"):
         connection = await connection.connection()  # type: ignore[attr-defined]
@@ -90,22 +91,24 @@ class _PsycopgAdapter:
         return self.in_transaction() or not self._connection.autocommit
 
     def in_transaction(self) -> bool:
-        return int(self._connection.info.transaction_status) != 0  # IDLE
+        return int(self._connection.info.transaction_status) != 0  # 0 is TransactionStatus.IDLE.
 
     async def fetch_one(self, statement: str, parameters: tuple[Any, ...]) -> Row:
         from psycopg import AsyncCursor
         from psycopg.rows import tuple_row
 
-        # connection.execute() would use the user's row factory and placeholder style.
+        # Create our own cursor, because connection.execute() would use the row factory and
+        # placeholder style that the user configured.
         async with AsyncCursor(self._connection, row_factory=tuple_row) as cursor:
             await cursor.execute(statement.encode(), parameters or None)
-            # A statement without parameters is always DDL, which returns no rows. The cursor cannot
-            # report that, because in pipeline mode it has no result until the first fetch.
+            # Our only statements without parameters are DDL statements, which return no rows. We
+            # cannot ask the cursor whether there are rows, because in pipeline mode it has no
+            # result until the first fetch.
             return await cursor.fetchone() if parameters else None
 
 
 class _SqliteAdapter:
-    """The adapter for sqlite3. Like any sqlite3 call, its calls block the event loop."""
+    """The adapter for sqlite3. Its methods block the event loop, as sqlite3 is synchronous."""
 
     placeholders = ("?", "?", "?")
 
@@ -113,8 +116,8 @@ class _SqliteAdapter:
         self._connection = connection
 
     def is_transactional(self) -> bool:
-        # By default, sqlite3 begins a transaction before the first write. Python 3.12 added the
-        # `autocommit` attribute, which aiosqlite does not expose.
+        # By default, sqlite3 begins a transaction before the first write. Since Python 3.12,
+        # `autocommit=True` turns that off. Older versions and aiosqlite do not have this attribute.
         begins_implicitly = self._connection.isolation_level is not None
         begins_implicitly = (
             begins_implicitly and getattr(self._connection, "autocommit", None) is not True
@@ -155,10 +158,11 @@ class _SqlAlchemyAdapter:
     @classmethod
     async def from_connection(cls, connection: Any) -> SqlAdapter:
         if not connection.in_transaction():
-            await connection.begin()  # The first statement would do this implicitly.
+            # SQLAlchemy would otherwise begin the transaction on the first statement.
+            await connection.begin()
         raw = await connection.get_raw_connection()
-        # With asyncpg, the transaction only begins with the first statement. Until then, only this
-        # setting shows whether there will be one.
+        # With asyncpg, SQLAlchemy does not send BEGIN until the first statement. Before that, the
+        # `autocommit` setting is the only way to tell whether a transaction will be started.
         autocommits = getattr(raw.dbapi_connection, "autocommit", False) is True
         return cls(
             connection, _create_driver_adapter(raw.driver_connection), autocommits=autocommits

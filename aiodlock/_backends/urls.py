@@ -1,7 +1,7 @@
 """Parse URLs with several hosts, such as `scheme://user:password@a:1,b:2/path?x=y`.
 
-Errors include nothing from the URL except its scheme. If a password was not percent-encoded, any
-other part could contain a piece of it.
+Error messages include no part of the URL except its scheme. If the password contains special
+characters that were not percent-encoded, pieces of it can be parsed as the host, path or query.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Endpoint(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ParsedUrl:
-    """The decoded parts of a URL. A missing part is "", and `path` has no trailing slash."""
+    """The decoded parts of a URL. Missing parts are empty, and `path` has no trailing slash."""
 
     scheme: str
     endpoints: tuple[Endpoint, ...]
@@ -98,7 +98,8 @@ def redact_redis_url(url: str) -> str:
     try:
         parts = urlsplit(url)
         port_suffix = f":{parts.port}" if parts.port is not None else ""
-    except ValueError:  # Possibly a password with an unescaped character.
+    # Do not show the URL, because the cause may be an unescaped character in the password.
+    except ValueError:
         return UNREADABLE_URL
     path = parts.path.rpartition("@")[2]
     if parts.scheme == "unix":

@@ -1,1 +1,1 @@
-"""The etcd backend, which uses etcd's JSON gateway. The lock algorithm is in `contender`."""
+"""The etcd backend, which uses etcd's JSON gateway. The lock algorithm is in `contender.py`."""

@@ -1,12 +1,12 @@
-"""The backend interface for etcd: request scheduling and waiter management.
+"""The etcd backend class, which schedules requests and keeps track of waiters.
 
 `EtcdContender` implements the steps of one acquisition. This module runs each step in its own task.
-Each category of request has a separate concurrency limit, so that many acquiring tasks cannot
-prevent a holder from extending its lease.
+Each category of request has a separate concurrency limit, so that a large number of acquiring tasks
+cannot prevent a holder from extending its lease.
 
-Listing a lock's queue makes etcd read every key in it. Only this client's first waiter for a lock
-therefore lists the queue, and it does so rarely while it is far from the head. Other polls only
-keep the waiter's key alive and return the most recent result.
+Listing a lock's queue is expensive, because etcd reads every key in the queue. For each lock, only
+this client's first waiter lists the queue, and it does so rarely while it is far from the front.
+All other polls just keep the waiter's key alive and return the result of the most recent listing.
 """
 
 from __future__ import annotations
@@ -49,33 +49,42 @@ from .wakeups import DeletionWatcher
 _T = TypeVar("_T")
 
 _CONCURRENCY_LIMITS: Final = {"acquire": 8, "poll": 4, "extend": 4, "release": 64, "other": 4}
-# At most this many local waiters per lock have a key in etcd. Later ones wait in the client and
-# send no requests.
+# For each lock, at most this many of the client's waiters have a key in etcd. Any further waiters
+# queue inside the client and send no requests.
 _MAX_QUEUED_WAITERS: Final = 300
-# How often a waiter far from the head lists the queue, with and without a working watch.
+# The interval at which a waiter far from the front of the queue lists the queue. The first value
+# applies while the watch for deleted keys is working, and the second while it is not.
 _LIST_INTERVAL_S, _UNWATCHED_LIST_INTERVAL_S = 6.0, 1.0
-# If the final attempt times out, return the cached refusal instead, unless it is older than this.
+# If the last attempt to acquire a lock times out, but etcd reported the lock as held within this
+# many seconds, the lock is reported as held instead of raising an error.
 _MAX_REFUSAL_AGE_S: Final = 2.0
-# Joining a queue takes up to this many requests. If they shared one `request_timeout`, clients of a
-# busy etcd would time out and start over indefinitely.
+# Joining a queue takes up to this many requests, so a poll may take this many times
+# `request_timeout`. If all the requests had to fit into one `request_timeout`, clients of a busy
+# etcd would keep timing out and starting over.
 _MAX_REQUESTS_PER_POLL: Final = 7
 
 
 @dataclass(slots=True)
 class _LocalWaiters:
-    """This client's waiters for one lock, in arrival order, and their most recent refusal."""
+    """This client's waiters for one lock, and etcd's most recent reply that the lock is held.
+
+    `contenders` maps owner tokens to waiters, in arrival order.
+    """
 
     contenders: dict[str, EtcdContender] = field(default_factory=dict)
     last_refusal: Refused | None = None
     refused_at: float = 0.0
 
     def must_wait_locally(self, contender: EtcdContender) -> bool:
-        """Return whether `contender` is too far back to have a key in etcd."""
+        """Return whether `contender` must wait in the client before it creates a key in etcd."""
         queued = itertools.islice(self.contenders.values(), _MAX_QUEUED_WAITERS)
         return not contender.revision and contender not in queued
 
     def can_skip_listing(self, contender: EtcdContender, max_age_s: float) -> bool:
-        """Return whether `contender` is far from the head, or behind another local waiter."""
+        """Return whether `contender` can poll without listing the queue.
+
+        That is the case if it is far from the front, or behind another waiter of this client.
+        """
         if self.must_wait_locally(contender) or contender.is_far_from_head(max_age_s):
             return True
         revisions = (other.revision for other in self.contenders.values())
@@ -126,7 +135,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             for promoted_token in itertools.islice(
                 contenders, _MAX_QUEUED_WAITERS - 1, _MAX_QUEUED_WAITERS
             ):
-                self._waiters[promoted_token].wake()  # This waiter may now create its key.
+                # This waiter has moved up far enough to create its key in etcd.
+                self._waiters[promoted_token].wake()
 
     async def acquire(
         self,
@@ -157,8 +167,9 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             acquisition.needs_release = acquisition.was_sent = contender.needs_release
             raise
         except TransientError:
-            # The timeout may be too short to join the queue. If etcd recently reported a holder,
-            # return that refusal instead of reporting an outage.
+            # The last attempt has a short timeout, which may not be enough to join the queue. If
+            # etcd recently reported that the lock is held, return that result instead of reporting
+            # etcd as unavailable.
             if (
                 local_waiters.last_refusal
                 and timeout <= LAST_ATTEMPT_TIMEOUT_S
@@ -167,7 +178,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
                 return local_waiters.last_refusal._replace(queue_position=-1)
             raise
         acquisition.needs_release = contender.needs_release
-        if isinstance(result, Granted):  # The etcd lease may last longer than the requested TTL.
+        # The etcd lease may last longer than the requested TTL, so limit the deadline to that TTL.
+        if isinstance(result, Granted):
             return result._replace(
                 deadline=min(result.deadline, clock.compute_deadline(requested_at, ttl_ms))
             )
@@ -207,12 +219,12 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
     async def _record_result(
         self, result: Granted | QueueStatus, contender: EtcdContender, local_waiters: _LocalWaiters
     ) -> Granted | Refused:
-        """Convert `result` to a grant or refusal, and cache a refusal in `local_waiters`."""
+        """Convert `result` to `Granted` or `Refused`. A refusal is cached in `local_waiters`."""
         if isinstance(result, Granted):
             return result
         remaining = await self._lease_pool.time_to_live(result.holder.lease_id)
-        # A TTL of zero does not prove expiry: a new leader also reports zero for a lease that it
-        # has not applied yet.
+        # Ignore a remaining TTL of zero, because it does not prove that the cooldown has ended. A
+        # newly elected leader also reports zero for a lease that it has not loaded yet.
         if remaining and result.holder.is_cooldown:
             remaining = self._cooldowns.observe(result.holder.lease_id, remaining)
             if remaining <= 0:
@@ -233,7 +245,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         contender = acquisition.get_state()
 
         async def extend() -> float | NotOwned:
-            # A short lease could expire before `request_timeout` detects an unresponsive member.
+            # Apply the caller's `timeout` too. If a member is unresponsive, waiting for the full
+            # `request_timeout` before failing over could let a short lease expire.
             async with asyncio.timeout(timeout), contender.mutex:
                 return await contender.extend(ttl_ms)
 
@@ -271,8 +284,9 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             return await (retry_request(attempt, timeout) if retry else attempt(timeout))
         except (TransientError, LockError):
             if contender.needs_release:
-                # The caller retries only until the key should have expired. etcd may keep the key
-                # for longer, so continue in the background from that time.
+                # The caller stops retrying the release when the key is due to expire. However, etcd
+                # may keep the key for longer, for example after a leader election. Schedule a
+                # background task that takes over the retries at that time.
                 expires_at = contender.lease.expires_at if contender.lease else clock.now()
                 self._cleanup.schedule(
                     contender, expires_at, partial(attempt, self._request_timeout)
@@ -332,7 +346,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             await self._lease_pool.aclose()
         finally:
             await self._gateway.aclose()
-        await asyncio.sleep(0)  # Sockets close in the next event loop iteration.
+        # Yield once, because sockets are only closed in the next event loop iteration.
+        await asyncio.sleep(0)
 
     def _create_contender(self, name: str, token: str) -> EtcdContender:
         path = build_path(self._prefix, name)
@@ -341,10 +356,11 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
     async def _request(
         self, category: str, name: str, step: Callable[[], Coroutine[Any, Any, _T]], timeout: float
     ) -> _T:
-        """Run `step` once the concurrency limit of `category` allows it.
+        """Run `step` as soon as the concurrency limit of `category` allows it.
 
-        Waits for a slot for at most half of `timeout`. Otherwise, under heavy load, every step
-        would start just before its caller times out, and no response would arrive in time.
+        At most half of `timeout` is spent waiting for a free slot. Without that limit, steps would
+        start just before their callers time out under heavy load, and no response would arrive in
+        time.
         """
         limiter, deadline = self._limiters[category], clock.now() + timeout
         try:

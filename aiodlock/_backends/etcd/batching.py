@@ -17,7 +17,10 @@ _MAX_BATCH_SIZE: Final = 128  # The default of etcd's --max-txn-ops.
 
 
 class DeleteBatcher:
-    """Queues one key per pending release. A failed request fails all queued deletions."""
+    """Deletes the keys of released locks in batches.
+
+    The queue has one key per pending release. If a request fails, all queued deletions fail.
+    """
 
     def __init__(self, gateway: EtcdGateway) -> None:
         self._gateway = gateway

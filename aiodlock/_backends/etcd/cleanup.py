@@ -1,7 +1,8 @@
-"""Remove keys on time when etcd would expire them late.
+"""Delete keys explicitly, because etcd may expire them much later than intended.
 
-Every leader election and every restart resets all etcd leases to their full TTL. Relying on expiry
-could therefore delay a daily job by a day, and repeated elections could delay it indefinitely.
+Every leader election and every restart resets all etcd leases to their full TTL. For example, an
+election near the end of a 24-hour cooldown would start that cooldown again, and delay a daily job
+by a day. Repeated elections could delay the job indefinitely.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ _MAX_OBSERVED_COOLDOWNS: Final = 10_000
 
 
 class CleanupTasks:
-    """Requests that are retried until they succeed or the client closes.
+    """Background tasks that retry a request until it succeeds or the client closes.
 
-    There is one task for each cooldown and each failed release of this client.
+    There is one task for each cooldown that this client started, and one for each failed release.
     """
 
     def __init__(self) -> None:
@@ -37,7 +38,7 @@ class CleanupTasks:
     def schedule(
         self, target: Hashable, start_at: float, request: Callable[[], Awaitable[object]]
     ) -> None:
-        """Send `request` at the time `start_at`, unless `target` already has a task."""
+        """Schedule `request` for the time `start_at`, unless a task for `target` already exists."""
         if not self._is_closed and target not in self._tasks:
             task = asyncio.create_task(_retry(request, start_at), name="aiodlock cleanup")
             self._tasks[target] = task
@@ -53,7 +54,8 @@ async def _retry(request: Callable[[], Awaitable[object]], start_at: float) -> N
     while (remaining := start_at - clock.now()) > 0:  # noqa: ASYNC110 - a timer may fire slightly early
         await asyncio.sleep(remaining)
     for failures in itertools.count(1):
-        with contextlib.suppress(TransientError, LockError):  # A denied login may be temporary too.
+        # Also retry after a LockError, because even a rejected login may be temporary.
+        with contextlib.suppress(TransientError, LockError):
             await request()
             return
         delay = clock.compute_backoff(
@@ -63,18 +65,21 @@ async def _retry(request: Callable[[], Awaitable[object]], start_at: float) -> N
 
 
 class ObservedCooldowns:
-    """Tracks the end time of each cooldown seen, in case its owner is not there to remove it.
+    """Tracks when other clients' cooldowns end, so that this client can remove them on time.
 
-    The etcd lease of a cooldown is never renewed or reused. Every remaining TTL that etcd reports
-    for it is therefore an upper bound on the cooldown, and the earliest bound applies. No wall
-    clocks are compared. At most `_MAX_OBSERVED_COOLDOWNS` recently seen cooldowns are remembered.
+    The client that starts a cooldown normally removes it, but that client may have exited.
+
+    The etcd lease of a cooldown is never renewed or reused. The cooldown therefore ends no later
+    than any expiry time that etcd has reported for that lease, and this class remembers the
+    earliest such time. This method does not depend on synchronized clocks. Only the
+    `_MAX_OBSERVED_COOLDOWNS` most recently seen cooldowns are remembered.
     """
 
     def __init__(self) -> None:
         self._ends_at: OrderedDict[str, float] = OrderedDict()
 
     def observe(self, lease_id: str, ttl_left: float) -> float:
-        """Record the TTL that etcd reported, and return the most seconds that can still remain."""
+        """Record the TTL that etcd reported, and return an upper bound on the seconds left."""
         now = clock.now()
         ends_at = min(self._ends_at.pop(lease_id, math.inf), now + ttl_left)
         self._ends_at[lease_id] = ends_at

@@ -1,8 +1,10 @@
-"""A client for etcd's JSON gateway: failover, authentication and error translation.
+"""A client for etcd's JSON gateway, with failover, authentication and error translation.
 
-Any member can serve any request, so the client uses one member until it fails, stops responding or
-loses its leader. All requests then go to the next member. A request that may have been applied is
-never retried here, because only the caller knows whether a duplicate is safe.
+Any cluster member can serve any request. The client uses one member until that member fails, stops
+responding or loses contact with the leader. All requests then go to the next member.
+
+This module never retries a request that etcd may already have applied, because only the caller
+knows whether it is safe to apply the request twice.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from .versions import FIXED_VERSIONS, has_known_bugs, parse_version
 _log = logging.getLogger("aiodlock")
 
 Json: TypeAlias = Mapping[str, Any]
-"""A gateway message. etcd encodes 64-bit integers as strings and omits zero and empty values."""
+"""A JSON message from or to etcd. 64-bit integers are strings, and empty fields are omitted."""
 
 # gRPC status codes.
 (
@@ -37,7 +39,7 @@ Json: TypeAlias = Mapping[str, Any]
     _UNAUTHENTICATED,
 ) = 3, 5, 7, 9, 11, 16
 _STALE_TOKEN_MESSAGES: Final = ("revision of auth store is old", "user name is empty")
-# Makes a member without a leader reject requests at once and end its watches.
+# With this header, a member that has no leader rejects requests immediately and closes its watches.
 _HEADERS: Final = {"Grpc-Metadata-hasleader": "true"}
 
 
@@ -51,24 +53,27 @@ class EtcdGateway:
     def __init__(self, url: ParsedUrl, tls: ssl.SSLContext | None, request_timeout: float) -> None:
         self.url = url
         self.epoch = 0
-        """Increases whenever a response shows a different Raft term. 0 until the first response."""
+        """A counter of the Raft term changes seen in responses. 0 until the first response."""
         self._raft_term: str | None = None
         self._tls = tls
         self._members = AddressRotation(url.endpoints)
         self._request_timeout = request_timeout
         self._should_check_version = True
         self._checked_member: ServerAddress | None = None
-        self._http: HttpClient | None = None  # Created on first use: aiohttp needs a running loop.
+        # Created on first use, because aiohttp needs a running event loop.
+        self._http: HttpClient | None = None
         # The auth token: None before logging in, and "" if no login is needed.
         self._auth_header: str | None = None if url.user else ""
         self._auth_mutex = asyncio.Lock()
 
     async def request(self, method: str, body: Json, *, ignore_code: int | None = None) -> Json:
-        """Send a request and return its response, or `{}` if it fails with `ignore_code`.
+        """Send a request and return its response.
+
+        If etcd responds with the gRPC status code `ignore_code`, return `{}` instead of raising.
 
         Raises:
-            TransientError: The request may have been applied, or may still be applied later.
-            NotAllowedError: The request was rejected. The caller must fill in the lock name.
+            TransientError: The request failed, but etcd may have applied it or may apply it later.
+            NotAllowedError: etcd rejected the request. The caller must set the error's lock name.
         """
         await self._check_version()
         auth_header = await self._authenticate()
@@ -77,7 +82,9 @@ class EtcdGateway:
             member, response = await self._post(
                 method, await self._authenticate(stale_header=auth_header), body
             )
-            if _rejects_token(response):  # The password was accepted, so this member is at fault.
+            # The member rejected a token that was just issued. The credentials are valid, so the
+            # member must be faulty.
+            if _rejects_token(response):
                 self._fail_over(member)
                 raise TransientError(f"{member}: {response['message']}")
         return self._check_response(member, response, ignore_code)
@@ -89,13 +96,19 @@ class EtcdGateway:
 
     @contextlib.asynccontextmanager
     async def stream(self, method: str, body: Json) -> AsyncIterator[Response]:
-        """Start a call that streams one message per line. The caller must apply a timeout."""
+        """Start a streaming call, whose response has one JSON message per line.
+
+        This method has no timeout, so the caller must apply one.
+        """
         auth_header = await self._authenticate()
         async with self._exchange(f"/v3/{method}", auth_header, body, is_stream=True) as response:
             yield response
 
     def for_member(self, member: ServerAddress, request_timeout: float) -> EtcdGateway:
-        """Return a gateway to one member for `doctor`, which reports versions itself."""
+        """Return a gateway that only connects to `member`, for use by `aiodlock doctor`.
+
+        It does not warn about old etcd versions, because `doctor` reports them as findings.
+        """
         gateway = EtcdGateway(self.url, self._tls, request_timeout)
         gateway._members, gateway._should_check_version = FixedAddress(member), False
         return gateway
@@ -108,18 +121,21 @@ class EtcdGateway:
 
     @property
     def _member_timeout_s(self) -> float:
-        """The timeout for one member, which leaves time to try the next."""
+        """How long to wait for one member, leaving enough time to try another member."""
         return self._request_timeout / min(2, len(self._members))
 
     async def _check_version(self) -> None:
-        """Warn once about an old etcd. Costs one request each time the member changes."""
+        """Log a warning, at most once, if the etcd version has known bugs.
+
+        The check sends one extra request each time the client switches to another member.
+        """
         is_due = self._should_check_version and self._checked_member != self._members.current
         if not is_due:
             return
         async with self._exchange("/version") as response:
             version = parse_version((await response.read()).decode(errors="replace"))
         self._checked_member = response.member
-        # A concurrent request may have warned in the meantime.
+        # Check the flag again, because a concurrent request may have logged the warning.
         if self._should_check_version and version and has_known_bugs(version):
             self._should_check_version = False
             _log.warning(
@@ -152,14 +168,17 @@ class EtcdGateway:
         self, member: ServerAddress, response: Json, ignore_code: int | None
     ) -> Json:
         if "code" not in response:
-            # Compare with != because terms restart when a cluster is restored from a backup.
+            # Treat a lower term as a change too, because term numbers start again when a cluster is
+            # restored from a backup.
             if (term := response["header"].get("raft_term", self._raft_term)) != self._raft_term:
                 self._raft_term = term
                 self.epoch += 1
             return response
         code, message = response["code"], response["message"]
         if code == NOT_FOUND and "lease" not in message:
-            code = None  # This address does not serve the path. Another member may.
+            # "Not found" refers to the URL path here, not to an etcd lease. This server does not
+            # provide the API, so fail over to the next member.
+            code = None
         elif code == ignore_code:
             return {}
         if code in (_INVALID_ARGUMENT, _PERMISSION_DENIED, OUT_OF_RANGE, _UNAUTHENTICATED):
@@ -184,7 +203,9 @@ class EtcdGateway:
         while len(failures) < len(self._members):
             exchange = Exchange(self._members.current, is_stream=is_stream)
             try:
-                # Stay with a member that is in use, even if DNS gives a different answer each time.
+                # Only resolve the host name if there is no open connection. Otherwise, a DNS server
+                # that returns a different address each time would make the client keep switching
+                # members.
                 if not http.is_connected(exchange.member):
                     async with asyncio.timeout(self._member_timeout_s):
                         exchange.member = await self._members.refresh()
@@ -193,8 +214,11 @@ class EtcdGateway:
                 ) as response:
                     yield response
                 return
-            except BaseException as error:  # Includes cancellation by the caller's timeout.
-                # A watch also ends on a healthy member, so that is no reason to fail over.
+            # Also fail over on cancellation, which is how the caller's timeout interrupts a
+            # request.
+            except BaseException as error:
+                # Do not fail over when an established watch ends, because that also happens on
+                # healthy members.
                 if not (is_stream and exchange.may_be_sent):
                     self._fail_over(exchange.member)
                 if not isinstance(error, HTTP_ERRORS):
@@ -204,17 +228,19 @@ class EtcdGateway:
                     raise TransientError(failures[-1]) from error
                 cause = error
         if self.url.user:
-            # Log in again. If the cluster is rebuilt, requests with the old token would hang.
+            # Discard the auth token, so that the next request logs in again. The cluster may be
+            # getting rebuilt, and requests with the old token would hang on the new cluster.
             self._auth_header = None
         raise ConnectError(f"cannot connect to etcd at {'; '.join(failures)}") from cause
 
     def _fail_over(self, member: ServerAddress) -> None:
-        """Fail over to the next member, unless another request already has."""
+        """Switch from the failed `member` to the next member, unless that was already done."""
         if member != self._members.current:
             return
         self._members.skip(member)
-        # Idle connections and the watch may be dead too. Requests in flight are kept only if
-        # there is no other member, because they may still be answered.
+        # Close the idle connections and the watch, because they may be broken too. Also abort the
+        # requests in flight, unless there is no other member. In that case, keep them, because the
+        # member may still respond.
         current = self._members.current
         if self._http:
             self._http.abort(lambda each: each.is_done or each.is_stream or each.member != current)
@@ -235,7 +261,10 @@ def _rejects_token(response: Json) -> bool:
 
 
 def parse_response(body: bytes | bytearray) -> Json:
-    """Parse a response body. Errors from any etcd version become `code` and `message` keys.
+    """Parse a response body.
+
+    The error format differs between etcd versions. Every error is returned as a dictionary with the
+    keys `code` and `message`.
 
     Raises:
         ValueError: The body is neither an etcd response nor an etcd error.

@@ -1,16 +1,18 @@
-"""The etcd lock algorithm: one acquisition's key, from creation to deletion.
+"""The etcd lock algorithm, which manages the key of one acquisition until it is deleted.
 
-The key is created once, and its create revision fixes its position in the queue. After that, it is
-only moved between etcd leases: a short lease while waiting, and one with the lock's TTL while
-holding.
+The key is created once, and its create revision determines its position in the queue. After that,
+the key is only moved from one etcd lease to another. A waiter's key is attached to a short lease,
+and a holder's key is attached to a lease with the lock's TTL.
 
-A write that got no response may still be applied at any later time. Two rules make that harmless:
+If a write gets no response, etcd may still apply it at any later time. Two rules make that
+harmless:
 
-- If the write was to create the key, the client revokes the etcd lease named in the write before
-  doing anything else. That deletes the key if it exists, and makes the write fail if it arrives
-  later.
-- If the write was to move the key, the client moves the key again before relying on any lease.
-  Moves are numbered, and the transaction rejects a move that is older than the stored one.
+- If the write was meant to create the key, the client revokes the etcd lease that the write used
+  before doing anything else. Revoking deletes the key if it was created, and makes the write fail
+  if it arrives later.
+- If the write was meant to move the key to another lease, the client moves the key again before it
+  relies on any lease. Each move stores a sequence number in the key, and a delayed move fails if
+  the key already has a higher number.
 """
 
 from __future__ import annotations
@@ -37,26 +39,31 @@ from .keys import (
 )
 from .lease_pool import EtcdLease, EtcdLeasePool, round_up_ttl
 
-# A waiter tracks this many predecessors, and lists the queue again when they are gone.
+# A waiter tracks up to this many of the keys directly ahead of it in the queue. When they have all
+# been deleted, it lists the queue again.
 _MAX_PREDECESSORS: Final = 4
-# An idle etcd lease that was renewed within this fraction of its TTL is reused without renewal.
+# An idle etcd lease is normally renewed before it is reused. The renewal is skipped if less than
+# this fraction of the TTL has passed since the previous renewal.
 _FRESH_LEASE_RATIO: Final = 0.003
 
 
 class QueueStatus(NamedTuple):
-    """The result of a refused attempt: the current holder and the number of waiters."""
+    """The current holder and the number of waiters, returned if the lock is not available."""
 
     holder: LockEntry
     waiters: int
 
 
 class EtcdContender:
-    """One acquisition's key. Callers hold `mutex`, so that only one step runs at a time.
+    """Manages the etcd key for one acquisition.
+
+    Callers must hold `mutex`, so that only one operation runs at a time.
 
     Attributes:
         revision: The key's create revision, or 0 if no key is known to exist.
-        predecessors: The keys directly ahead of this one at `seen_revision`, nearest last.
-        knows_all_predecessors: Whether `predecessors` included every key ahead of this one.
+        predecessors: The keys that were directly ahead of this key in the queue at the revision
+            `seen_revision`. The nearest key is last.
+        knows_all_predecessors: Whether `predecessors` included every key ahead of this key.
     """
 
     def __init__(
@@ -73,11 +80,13 @@ class EtcdContender:
         self.predecessors: list[LockEntry] = []
         self.knows_all_predecessors = False
         self._listed_at = 0.0
-        # The key's etcd lease. None after a move that got no response.
+        # The etcd lease that the key is attached to. None if there is no key, or if a request to
+        # move the key to another lease got no response.
         self.lease: EtcdLease | None = None
-        # The lease named in an unanswered write, which may still create the key.
+        # The etcd lease used by a create request that got no response. That request may still
+        # create the key later.
         self._in_doubt_lease: EtcdLease | None = None
-        self._valid_until = 0.0  # The key must last until this time, once the lock is held.
+        self._valid_until = 0.0  # While the lock is held, the key must not expire before this time.
         self._move_counter = itertools.count(1)
         self._delete_future: asyncio.Future[bool | None] | None = None
         self._release_count = 0
@@ -89,7 +98,10 @@ class EtcdContender:
         return bool(self.revision or self._in_doubt_lease)
 
     def is_far_from_head(self, max_age_s: float) -> bool:
-        """Return whether a listing in the last `max_age_s` seconds showed many keys ahead."""
+        """Return whether this waiter was recently seen to be far from the front of the queue.
+
+        Only a listing of the queue from the last `max_age_s` seconds counts.
+        """
         is_fresh = clock.now() < self._listed_at + max_age_s
         return (
             is_fresh
@@ -126,8 +138,9 @@ class EtcdContender:
         """Join the queue if necessary, and acquire the lock if this key is the oldest."""
         if not self.revision:
             await self._create_key(waiter_ttl, unless_exists={"key": self.key})
-        # Read in a separate transaction. etcd applies writes one at a time, so scanning the whole
-        # queue in the write transaction would delay all other writes.
+        # List the queue in a separate, read-only transaction. etcd applies writes one at a time, so
+        # scanning the whole queue in the transaction that creates the key would delay all other
+        # writes.
         predecessor_query = {
             **NEWEST_FIRST,
             "limit": _MAX_PREDECESSORS + 1,
@@ -181,13 +194,16 @@ class EtcdContender:
     # Releasing
 
     async def release_batched(self, batcher: DeleteBatcher, timeout: float) -> bool:
-        """Try to delete the key in a batch. If this returns False, call `release()`."""
+        """Try to delete the key in a batch with other keys, and return whether it was deleted.
+
+        If the result is False, the caller must fall back to `release()`.
+        """
         if self.revision and not self.is_abandoned and not self.mutex.locked():
             self.is_abandoned, self._delete_future = True, batcher.delete(self.key)
         removed = (
             await wait_for_reply(self._delete_future, timeout) if self._delete_future else None
         )
-        # No deletion was queued, or another caller has consumed its result.
+        # Either no deletion was queued, or a concurrent call has already handled its result.
         if self._delete_future is None:
             return False
         self._delete_future = None
@@ -200,7 +216,7 @@ class EtcdContender:
         return bool(removed)
 
     async def release(self, cooldown_until: float | None) -> Released:
-        """Delete the key, or turn it into a cooldown key that expires at `cooldown_until`."""
+        """Delete the key or, if `cooldown_until` is in the future, keep it as a cooldown marker."""
         self.is_abandoned = True
         self._release_count += 1
         await self._revoke_in_doubt_lease()
@@ -223,9 +239,10 @@ class EtcdContender:
         return Released(removed, other_holder, was_retried=self._release_count > 1)
 
     async def break_lock(self) -> Released:
-        """Delete another client's holder or waiter key.
+        """Delete the key of the holder or waiter whose owner token is `self.token`.
 
-        A cooldown is only removed if this contender has the cooldown's token.
+        This is used to break another client's lock. A key that marks a cooldown is deleted only if
+        `self.token` is the token of that cooldown.
         """
         oldest = parse_entries(await self._gateway.request("kv/range", self._holder_query))
         was_retried = self._release_count > 0
@@ -264,9 +281,10 @@ class EtcdContender:
             self._in_doubt_lease = None
 
     async def _renew_key(self, ttl: float, valid_until: float) -> bool:
-        """Make the key last until `valid_until`. Return False if the key is gone.
+        """Make the key last until `valid_until`. Return False if the key no longer exists.
 
-        The key must not last much longer, because it would block the lock if the holder crashed.
+        The key must not last much longer than that, because it would keep the lock blocked if the
+        holder crashed.
         """
         lease = self.lease
         if lease is not None and (
@@ -280,18 +298,24 @@ class EtcdContender:
         return is_stored and await self._replace_outdated_lease(ttl, valid_until)
 
     async def _exists(self) -> bool:
-        """Check the key with a linearizable read. An etcd lease stays renewable without its key."""
+        """Return whether the key still exists, using a linearizable read.
+
+        A successful renewal does not prove this, because an etcd lease can still be renewed after
+        its key has been deleted.
+        """
         entries = parse_entries(await self._gateway.request("kv/range", {"key": self.key}))
         return bool(entries) and entries[0].revision == self.revision
 
     async def _replace_outdated_lease(self, ttl: float, valid_until: float) -> bool:
-        """Move the key off a lease that a former leader may revoke.
+        """Move the key to a new etcd lease if its lease was granted before the last election.
 
-        A holder must call this after a linearizable request, whose response has the current term.
-        The loop repeats only after another election, and at most until the request times out.
+        A former leader may wrongly revoke such a lease (see `lease_pool.py`). A holder must make a
+        linearizable request before calling this method, because the response tells the client the
+        current Raft term. The loop repeats only if there is another election, and the request
+        timeout limits its duration.
 
         Returns:
-            False if the key is gone.
+            False if the key no longer exists.
         """
         while self.lease is not None and not self._lease_pool.is_current(self.lease):
             await self._move_to_new_lease(ttl, valid_until)
@@ -301,8 +325,9 @@ class EtcdContender:
         self, ttl: float, valid_until: float, *, is_cooldown: bool = False
     ) -> bool:
         """Attach the key to another etcd lease. Return False if the key is gone."""
-        # A cooldown needs a new etcd lease, because waiters rely on its remaining TTL. A former
-        # leader could have missed the renewal of a reused one, and report too little.
+        # A cooldown needs a new etcd lease, because waiters use the lease's remaining TTL to tell
+        # when the cooldown ends. If the lease were reused, a former leader that missed its last
+        # renewal could report too short a TTL, and waiters would end the cooldown early.
         lease = await (
             self._lease_pool.grant(ttl)
             if is_cooldown
@@ -328,7 +353,11 @@ class EtcdContender:
         return bool(self.revision)
 
     async def _delete_key(self, key: str) -> bool:
-        """Delete `key` without a transaction, which etcd may reject when its quota is exceeded."""
+        """Delete `key`, and return whether it existed.
+
+        This does not use a transaction, because etcd may reject transactions when its storage quota
+        is exceeded.
+        """
         return (
             int((await self._gateway.request("kv/deleterange", {"key": key})).get("deleted", 0)) > 0
         )

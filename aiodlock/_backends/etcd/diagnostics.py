@@ -20,7 +20,10 @@ _QUOTA_WARNING_RATIO: Final = 0.8
 
 
 class MemberStatus(NamedTuple):
-    """The status of one member. Unknown values are "" or 0. `size` and `quota` are in bytes."""
+    """The status of one cluster member.
+
+    A value that could not be read is "" or 0. `size` and `quota` are in bytes.
+    """
 
     cluster_id: str
     voters: int
@@ -50,7 +53,7 @@ async def diagnose(
 def build_findings(
     members: Sequence[MemberStatus], unreachable: Sequence[str], *, ttl: float
 ) -> list[tuple[str, str]]:
-    """Return the findings for the members' statuses and the errors of unreachable members."""
+    """Build the findings from the members' statuses and the errors for unreachable members."""
     return [
         *_check_server(members, ttl),
         *_check_quota(members),
@@ -74,10 +77,12 @@ async def _probe_member(
                 await gateway.fetch_page("/version"),
                 await gateway.fetch_page("/metrics"),
             )
-            with contextlib.suppress(NotAllowedError):  # Some versions allow these only for root.
+            # Some etcd versions allow only the root user to make these requests.
+            with contextlib.suppress(NotAllowedError):
                 members = (await gateway.request("cluster/member/list", {}))["members"]
                 voters = sum(not member.get("isLearner") for member in members)
-                # Avoid the alarm list request, which can harm old versions (etcd#14419).
+                # Read the alarms from the status. The dedicated request for listing alarms triggers
+                # a bug in old etcd versions (etcd#14419).
                 alarms = (await gateway.request("maintenance/status", {})).get("errors", [])
     except TimeoutError:
         raise TransientError(f"{address}: no response within {timeout:g} s") from None

@@ -12,7 +12,7 @@ from .backend import EtcdBackend
 from .connection import EtcdGateway
 
 _EXAMPLE_URL: Final = "etcd://user:password@a:2379,b:2379,c:2379"
-_TLS_OPTIONS: Final = ("cacert", "cert", "key")  # The same names as in etcdctl.
+_TLS_OPTIONS: Final = ("cacert", "cert", "key")  # Named after the options of etcdctl.
 _UNSUPPORTED_REASON: Final = "use Redis or PostgreSQL instead of etcd"
 
 

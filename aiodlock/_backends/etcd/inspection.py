@@ -18,7 +18,7 @@ from .keys import (
 )
 from .lease_pool import EtcdLeasePool
 
-_MAX_LISTED_WAITERS: Final = 20  # Each listed waiter costs one request.
+_MAX_LISTED_WAITERS: Final = 20  # Reading each waiter's TTL takes one request.
 _PAGE_SIZE: Final = 1000
 
 

@@ -1,7 +1,8 @@
-"""The key layout on etcd: one `<prefix><name>/<owner token>` key per holder or waiter.
+"""The layout of lock keys in etcd.
 
-The oldest key holds the lock, and its create revision is the fencing token. `etcdctl lock` uses the
-same rule.
+Each holder or waiter has one key, named `<prefix><name>/<owner token>`. The owner of the oldest key
+holds the lock, and that key's create revision is the fencing token. `etcdctl lock` uses the same
+rule.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class LockEntry(NamedTuple):
 
     @property
     def is_cooldown(self) -> bool:
-        """Whether the lock was released, and the key only remains for a cooldown."""
+        """Whether the lock was released, and the key now only blocks it until a cooldown ends."""
         return bool(_COOLDOWN_PATTERN.fullmatch(self.payload))
 
     @property
@@ -44,13 +45,19 @@ class LockEntry(NamedTuple):
 
     @property
     def value(self) -> str:
-        """`<owner token>/<fencing token>`, or the last segment of another library's key."""
+        """The lease value, in the form `<owner token>/<fencing token>`.
+
+        For a key that another library created, this is the last segment of the key instead.
+        """
         value = tokens.format_value(self.owner, self.revision)
         return value if tokens.parse_value(value) else self.owner
 
     @property
     def waited(self) -> float:
-        """Seconds since the key was written. For display only, as it compares two wall clocks."""
+        """The number of seconds since the key was written.
+
+        Use this only for display, because it compares the clocks of two different machines.
+        """
         payload_match = _PAYLOAD_PATTERN.fullmatch(self.payload)
         return max(0.0, time.time() - float(payload_match[1])) if payload_match else 0.0
 
@@ -70,7 +77,7 @@ def parse_entries(response: Json) -> list[LockEntry]:
 
 
 def build_payload(sequence: int, *, is_cooldown: bool = False) -> str:
-    """Return the value to store in a key. A higher `sequence` gives a greater value."""
+    """Return the value to store in a key. Values sort in the order of `sequence`."""
     return encode_base64(
         f"{sequence:012} {_COOLDOWN_MARKER if is_cooldown else format(time.time(), '.3f')}"
     )
@@ -82,7 +89,10 @@ def build_path(prefix: str, name: str) -> str:
 
 
 def build_prefix_range(key_prefix: str) -> Json:
-    """Return the range of keys with `key_prefix`. It ends at 0xFF, which UTF-8 never uses."""
+    """Return the range of all keys that start with `key_prefix`.
+
+    The range ends at `key_prefix` followed by the byte 0xFF, which never occurs in UTF-8.
+    """
     return {
         "key": encode_base64(key_prefix or "\0"),
         "range_end": encode_base64(key_prefix + "\udcff"),
@@ -90,7 +100,10 @@ def build_prefix_range(key_prefix: str) -> Json:
 
 
 def compare_create_revision(key_range: Json, revision: int) -> Json:
-    """Return a condition on the create revision of `key_range`. 0 means that no key exists."""
+    """Return a transaction condition that the keys in `key_range` were created at `revision`.
+
+    If `revision` is 0, the condition is that the range contains no keys.
+    """
     return {**key_range, "target": "CREATE", "result": "EQUAL", "create_revision": revision}
 
 

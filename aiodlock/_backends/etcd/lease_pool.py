@@ -1,12 +1,13 @@
 """A pool of etcd leases. When an etcd lease expires, etcd deletes the key attached to it.
 
-Each etcd lease serves one key at a time. Granting and revoking a lease are writes, so leases are
-reused. Acquiring and releasing a lock then costs two writes instead of four.
+Each etcd lease is attached to one key at a time. Leases are reused, because granting and revoking a
+lease are both writes. With reuse, acquiring and releasing a lock takes two writes instead of four.
 
-A leader that resumes after a freeze revokes the leases that have expired in its outdated view, even
-if its successor has renewed them. etcd's fix for this (etcd#15247) is incomplete as of 3.5.30. So a
-renewal only counts within the Raft term in which the lease was granted. After an election, keys
-move to new leases, which the former leader has never seen.
+If an etcd leader freezes and later resumes, it revokes the leases that it believes have expired,
+even if a new leader has renewed them in the meantime. etcd's fix for this bug (etcd#15247) is
+incomplete as of 3.5.30. The client therefore trusts a renewal only if there has been no election
+since the lease was granted. After an election, it moves its keys to new leases, which the former
+leader does not know about.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from ..._core.backend import TransientError
 from ..._core.errors import LockError
 from .connection import NOT_FOUND, EtcdGateway
 
-_MAX_IDLE_LEASES: Final = 1000  # Any others are dropped and left to expire.
+_MAX_IDLE_LEASES: Final = 1000  # Idle leases beyond this limit are dropped and left to expire.
 _CLOSE_TIMEOUT_S: Final = 0.5
 _CLOSE_CONCURRENCY: Final = 8
 
@@ -51,9 +52,10 @@ class EtcdLeasePool:
         self._idle: deque[EtcdLease] = deque(maxlen=_MAX_IDLE_LEASES)
 
     async def acquire(self, ttl: float, valid_until: float) -> EtcdLease:
-        """Return an unused lease for `ttl` that lasts at least until `valid_until`.
+        """Return an unused etcd lease with the given `ttl` that lasts at least until `valid_until`.
 
-        `valid_until` must be at most `ttl` seconds from now, after rounding `ttl` up.
+        etcd rounds `ttl` up (see `round_up_ttl()`). `valid_until` must be no further in the future
+        than that rounded TTL.
         """
         ttl_s = round_up_ttl(ttl)
         lease = next((lease for lease in reversed(self._idle) if lease.ttl_s == ttl_s), None)
@@ -70,9 +72,11 @@ class EtcdLeasePool:
     async def grant(self, ttl: float) -> EtcdLease:
         """Create a new etcd lease that lasts at least `ttl` seconds."""
         if not self._gateway.epoch:
-            # Learn the Raft term first. Any user may look up an unused lease ID.
+            # The client needs any response from etcd to learn the current Raft term. Looking up an
+            # unused lease ID works for this, because it requires no permissions.
             await self.time_to_live("1")
-        # Read the epoch before the request, because the response may come from a later term.
+        # Record the epoch before sending the request. An election may happen during the request,
+        # and the lease must then be treated as belonging to the earlier term.
         ttl_s, sent_at, epoch = round_up_ttl(ttl), clock.now(), self._gateway.epoch
         response = await self._gateway.request("lease/grant", {"TTL": ttl_s})
         return EtcdLease(response["ID"], ttl_s, sent_at + ttl_s, epoch)
@@ -92,15 +96,16 @@ class EtcdLeasePool:
         return True
 
     def recycle(self, lease: EtcdLease | None) -> None:
-        """Return `lease` to the pool.
+        """Return `lease` to the pool for reuse.
 
-        The lease must have no key, and no request in flight may be able to attach one.
+        No key may be attached to the lease, and there must be no unanswered request that could
+        still attach a key to it.
         """
         if lease is not None:
             self._idle.append(lease)
 
     async def revoke(self, lease_id: str) -> None:
-        """Revoke a lease and delete its key. Later requests that name the lease fail."""
+        """Revoke a lease, which deletes its key. Later requests that use the lease fail."""
         await self._gateway.request("lease/revoke", {"ID": lease_id}, ignore_code=NOT_FOUND)
 
     async def time_to_live(self, lease_id: str) -> float | None:
@@ -115,7 +120,10 @@ class EtcdLeasePool:
         )
 
     async def aclose(self) -> None:
-        """Revoke idle leases for up to `_CLOSE_TIMEOUT_S`. The rest have no keys and expire."""
+        """Revoke the idle leases, spending at most `_CLOSE_TIMEOUT_S` seconds.
+
+        Any leases that remain are harmless, because they have no keys and expire on their own.
+        """
 
         async def revoke_idle() -> None:
             with contextlib.suppress(TransientError, LockError, TimeoutError):
@@ -127,5 +135,5 @@ class EtcdLeasePool:
 
 
 def round_up_ttl(ttl: float) -> int:
-    """Return the etcd TTL for `ttl`. etcd uses whole seconds, with a default minimum of 2."""
+    """Round `ttl` up to whole seconds, and to at least etcd's default minimum of 2 seconds."""
     return max(2, math.ceil(ttl))

@@ -1,8 +1,10 @@
-"""HTTP requests to etcd members, on aiohttp.
+"""Send HTTP requests to etcd members using aiohttp.
 
-aiohttp retries only idempotent methods, and every call that changes a lock is a POST, so no such
-call is ever sent twice. This module adds what failover needs: it knows whether a failed request
-may have been sent, and it can drop the connections to a member.
+aiohttp automatically retries only idempotent HTTP methods. Every request that changes a lock is a
+POST, so it is never sent twice.
+
+This module adds two features that failover needs. It records whether a failed request may have been
+sent, and it can close all connections to one member.
 """
 
 from __future__ import annotations
@@ -26,10 +28,11 @@ except ModuleNotFoundError as missing:
     ) from missing
 
 HTTP_ERRORS: Final = (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError, ValueError)
-"""Raised when a connection fails or the response is invalid."""
+"""The exceptions that are raised when a connection fails or a response is invalid."""
 
 _MAX_RESPONSE_BYTES: Final = 32 << 20
-_IDLE_TIMEOUT_S: Final = 60.0  # A router may drop an idle connection silently.
+# Close idle connections after this time, because routers may silently drop them.
+_IDLE_TIMEOUT_S: Final = 60.0
 
 
 class Exchange:
@@ -65,11 +68,12 @@ class Response:
 
 
 class _TrackingConnector(aiohttp.TCPConnector):
-    """A connection pool that knows which exchange last used each connection."""
+    """A connection pool that records the current or most recent request on each connection."""
 
     def __init__(self, tls: ssl.SSLContext | None) -> None:
-        # No connection limit, because an extension must not queue behind waiters. The resolver
-        # is never used; naming one keeps aiohttp from starting aiodns where that is installed.
+        # The number of connections is unlimited, so that a request to extend a lease never waits
+        # behind the requests of waiters. The resolver is never used, because we connect to IP
+        # addresses. It is only specified to keep aiohttp from starting aiodns if that is installed.
         super().__init__(
             ssl=tls or True,
             limit=0,
@@ -77,7 +81,8 @@ class _TrackingConnector(aiohttp.TCPConnector):
             resolver=aiohttp.ThreadedResolver(),
         )
         self.users: dict[asyncio.Transport, Exchange] = {}
-        self.on_connect: dict[object, Callable[[asyncio.Transport], None]] = {}  # By task.
+        # For each task, the callback to run when that task's request gets a connection.
+        self.on_connect: dict[object, Callable[[asyncio.Transport], None]] = {}
 
     async def connect(self, *args: Any, **kwargs: Any) -> aiohttp.connector.Connection:
         connection = await super().connect(*args, **kwargs)
@@ -91,7 +96,7 @@ class _TrackingConnector(aiohttp.TCPConnector):
         return connection
 
     def abort(self, select: Callable[[Exchange], bool]) -> None:
-        """Drop every connection whose current or last exchange is selected."""
+        """Abort each connection for whose current or most recent request `select` returns True."""
         for transport, exchange in tuple(self.users.items()):
             if select(exchange):
                 exchange.is_aborted |= not exchange.is_done
@@ -99,24 +104,29 @@ class _TrackingConnector(aiohttp.TCPConnector):
 
     def _drop(self, transport: asyncio.Transport) -> None:
         del self.users[transport]
-        # A normal TLS shutdown would wait for an unresponsive server. On early releases of Python
-        # 3.11 and 3.12, aborting a closed TLS transport raises AttributeError.
+        # Abort instead of closing, because a normal TLS shutdown would wait for an unresponsive
+        # server. On early releases of Python 3.11 and 3.12, aborting a TLS transport that is
+        # already closed raises AttributeError.
         with contextlib.suppress(AttributeError):
             transport.abort()
 
     def __del__(self, _warnings: Any = None) -> None:
-        """Do nothing. In a forked child, aiohttp would close the parent's connections here."""
+        """Disable aiohttp's finalizer, which in a forked child closes the parent's connections."""
 
 
 class HttpClient:
-    """Sends requests. Keeps one connection per concurrent request, until it is idle for 60 s."""
+    """Sends HTTP requests to etcd members.
+
+    Each concurrent request uses its own connection. Idle connections are closed after 60 seconds.
+    """
 
     def __init__(self, tls: ssl.SSLContext | None) -> None:
         self._scheme = "https" if tls else "http"
         self._connector = _TrackingConnector(tls)
         self._session = aiohttp.ClientSession(
             connector=self._connector,
-            timeout=aiohttp.ClientTimeout(total=None),  # The default ends a watch after 5 minutes.
+            # aiohttp's default timeout would end a watch after 5 minutes.
+            timeout=aiohttp.ClientTimeout(total=None),
             cookie_jar=aiohttp.DummyCookieJar(),
             trust_env=False,  # Ignore HTTP_PROXY and .netrc.
             skip_auto_headers=["Accept-Encoding"],
@@ -142,10 +152,11 @@ class HttpClient:
         body: object,
         timeout: float,
     ) -> AsyncIterator[Response]:
-        """POST `body` as JSON, or GET if it is None. Enters the block when the response begins.
+        """Send `body` as JSON in a POST request, or send a GET request if `body` is None.
 
-        Connecting may take `timeout` seconds. The rest of the exchange gets another `timeout`
-        seconds, or unlimited time if it is a stream.
+        The `async with` block is entered when the response headers arrive. Connecting may take up
+        to `timeout` seconds. Sending the request and reading the response may take another
+        `timeout` seconds. A streaming response has no time limit.
         """
         connector, task, limit = self._connector, asyncio.current_task(), asyncio.timeout(timeout)
 
@@ -180,7 +191,7 @@ class HttpClient:
             connector.on_connect.pop(task, None)
 
     def abort(self, select: Callable[[Exchange], bool]) -> None:
-        """Drop every connection whose current or last exchange is selected."""
+        """Abort each connection for whose current or most recent request `select` returns True."""
         self._connector.abort(select)
 
     async def aclose(self) -> None:
@@ -196,9 +207,10 @@ def _discard(
     loop: asyncio.AbstractEventLoop,
     pid: int,
 ) -> None:
-    """Clean up after a client that was never closed, without aiohttp's error log."""
+    """Clean up a client that was never closed, so that aiohttp does not log an error for it."""
     session.detach()
-    if pid == os.getpid() and not loop.is_closed():  # A forked child shares the parent's sockets.
+    # Do not close the sockets in a forked child, because the parent process still uses them.
+    if pid == os.getpid() and not loop.is_closed():
         loop.call_soon_threadsafe(connector.abort, lambda _: True)
 
 

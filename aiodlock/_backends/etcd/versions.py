@@ -1,7 +1,10 @@
 """The minimum etcd versions that are safe for locks.
 
-In older versions, a leader with a stalled disk can revoke live leases (etcd#15247), a revoked lease
-can be reported as renewed (etcd#20547), and a paused member can serve stale reads (etcd#20418).
+Older versions have these bugs:
+
+- A leader whose disk has stalled can revoke leases that have not expired (etcd#15247).
+- Renewing a lease can appear to succeed although the lease was revoked (etcd#20547).
+- A member that was paused can serve stale reads (etcd#20418).
 """
 
 from __future__ import annotations

@@ -1,11 +1,12 @@
-"""Wake a client's waiters using one watch on all deletions under the key prefix.
+"""Wake this client's waiters, using one etcd watch for all deletions under the key prefix.
 
-A waiter is woken when the keys ahead of it have been deleted, or when a deletion may have been
-missed. The watch never grants a lock: the waiter's next poll confirms that its key is the oldest,
-and gives the key its full TTL.
+A waiter is woken when the keys ahead of it have been deleted, or when the watch may have missed a
+deletion. Being woken does not give a waiter the lock. The waiter must poll etcd to confirm that its
+key is now the oldest, and to extend the key to the lock's full TTL.
 
-A deletion event can arrive before the poll response that still lists the deleted key. Recent
-deletions are therefore remembered, and checked when the waiter registers.
+The watch can report that a key was deleted before the client receives an earlier poll response that
+still lists that key. To handle this, the watcher remembers recent deletions and checks them
+whenever a waiter registers.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from .contender import EtcdContender
 from .keys import LockEntry, build_prefix_range
 
 _MAX_REMEMBERED_DELETIONS: Final = 2000
-_IDLE_TIMEOUT_S: Final = 10.0  # Longer than any waiter's poll interval.
+# The watch stops after this long without a poll. This must exceed the longest poll interval.
+_IDLE_TIMEOUT_S: Final = 10.0
 _RETRY_DELAY_S: Final = 0.2
 
 
@@ -34,16 +36,20 @@ class DeletionWatcher:
 
     def __init__(self, gateway: EtcdGateway, prefix: str, request_timeout: float) -> None:
         self._gateway = gateway
-        # Start at the current revision. etcd serves a watch on past revisions only every 100 ms.
+        # No start revision is given, so the watch starts at the current revision. A watch that
+        # starts at a past revision is slower, because etcd only updates such watches every 100 ms.
         self._request = {"create_request": {**build_prefix_range(prefix), "filters": ["NOPUT"]}}
         self._request_timeout = request_timeout
         self._task: asyncio.Task[None] | None = None
         self._timeout: asyncio.Timeout | None = None
         # `_needed_until` and `_response_due_at` use the event loop's clock.
-        self._needed_until = 0.0  # The watch stops at this time, unless a poll postpones it.
-        self._response_due_at = math.inf  # The watch has failed if nothing arrives by then.
-        self._start_revision = math.inf  # No deletion after this revision has been missed.
-        self._deleted: OrderedDict[str, int] = OrderedDict()  # Deletion revision by key.
+        self._needed_until = 0.0  # The watch stops at this time. Each poll moves the time forward.
+        # If no message arrives by this time, the watch is considered broken.
+        self._response_due_at = math.inf
+        # All deletions after this revision are known. Infinite while there is no working watch.
+        self._start_revision = math.inf
+        # Maps each recently deleted key to the revision at which it was deleted.
+        self._deleted: OrderedDict[str, int] = OrderedDict()
         self._waiters_by_predecessor: dict[str, tuple[EtcdContender, Callable[[], None]]] = {}
 
     @property
@@ -51,7 +57,10 @@ class DeletionWatcher:
         return self._start_revision < math.inf
 
     def ensure_running(self) -> None:
-        """Start the watch or keep it running. Every poll calls this, restarting a broken watch."""
+        """Start the watch, or postpone its idle timeout if it is already running.
+
+        Every poll calls this method, so a broken watch is restarted by the next poll.
+        """
         self._needed_until = asyncio.get_running_loop().time() + _IDLE_TIMEOUT_S
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run(), name="aiodlock watch")
@@ -76,9 +85,10 @@ class DeletionWatcher:
             del self._waiters_by_predecessor[contender.predecessors[-1].key]
 
     def expect_deletion(self, entry: LockEntry, seen_revision: int) -> None:
-        """Record that a poll no longer found `entry`, which existed at `seen_revision`.
+        """Record that a poll found `entry` to be deleted, so the watch should report that soon.
 
-        If the watch receives nothing within the request timeout, it is treated as broken.
+        `entry` still existed at `seen_revision`. If the watch receives no message within the
+        request timeout, it is considered broken.
         """
         if seen_revision >= self._start_revision and not self._is_deleted(entry):
             self._expect_response()
@@ -101,7 +111,8 @@ class DeletionWatcher:
         for contender, wake in waiters.values() if was_subscribed else ():
             contender.predecessors = []
             wake()
-        await asyncio.sleep(_RETRY_DELAY_S)  # Delays the start of the next watch.
+        # Wait before finishing, because a new watch cannot start until this task is done.
+        await asyncio.sleep(_RETRY_DELAY_S)
 
     async def _read_stream(self) -> None:
         async with self._gateway.stream("watch", self._request) as response:

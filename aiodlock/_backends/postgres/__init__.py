@@ -8,9 +8,9 @@ from importlib import resources
 def build_setup_sql() -> str:
     """Return idempotent SQL that creates the tables and functions. Does not need asyncpg.
 
-    The result is a single statement, because many tools cannot send several at once. It must not
-    contain anything that those tools treat as a placeholder: a percent sign, or a colon followed by
-    a word.
+    The result is a single statement, because many migration tools cannot send several statements at
+    once. The SQL must not contain a percent sign, or a colon followed by a word, because those
+    tools would treat it as a parameter placeholder.
     """
     folder = resources.files(__name__) / "sql"
     files = ("tables", "queue", "shared", "lock", "entry")

@@ -1,6 +1,7 @@
-"""The backend interface, implemented with calls to a PostgreSQL stored procedure.
+"""The PostgreSQL backend, which runs lock operations by calling a stored procedure.
 
-`sql/lock.sql` documents the replies and their statuses, such as "ours" (owned by the caller).
+Each reply from the procedure starts with a status. For example, "ours" means that the caller holds
+the lock. `sql/lock.sql` documents all the replies.
 """
 
 from __future__ import annotations
@@ -69,9 +70,9 @@ class PostgresBackend(
     SupportsResults[AcquisitionState],
     SupportsGuard[AcquisitionState],
 ):
-    """Supports every type of lock over one connection.
+    """The PostgreSQL backend. It supports every type of lock and normally uses one connection.
 
-    A second connection is opened only if an extension fails on the first.
+    A second connection is opened only if a request to extend a lease fails on the first connection.
     """
 
     max_extend_batch = MAX_BATCH_SIZE
@@ -81,7 +82,7 @@ class PostgresBackend(
     ) -> None:
         self._database = database
         self._prefix = prefix
-        self._waiters: dict[str, Waiter] = {}  # One entry per acquiring task.
+        self._waiters: dict[str, Waiter] = {}  # The waiting tasks, by owner token.
         self._poller = HeadWaiterPoller(self._waiters)
         channel = f"aiodlock_{client_id}"
         self._batcher = RequestBatcher(
@@ -107,7 +108,8 @@ class PostgresBackend(
         try:
             reply = await self._request(call, timeout)
         except NotAllowedError:
-            acquisition.needs_release = already_needed_release  # The transaction was rolled back.
+            # The server rolled back the transaction, so this call left nothing to release.
+            acquisition.needs_release = already_needed_release
             raise
         match reply:
             case ["ours", value, *_]:
@@ -136,8 +138,8 @@ class PostgresBackend(
         batcher = self._extend_batcher
         replies = await batcher.execute(calls, timeout)
         if any(isinstance(reply, TransientError) for reply in replies):
-            # This connection may stay unresponsive, or busy with a slow request, until the leases
-            # expire. Send the next extensions over the other connection.
+            # This connection may be unresponsive or busy with a slow request, and may not recover
+            # before the leases expire. Send the next extensions over the other connection.
             self._extend_batcher = (
                 self._spare_batcher if batcher is self._batcher else self._batcher
             )
@@ -162,7 +164,8 @@ class PostgresBackend(
             if retry
             else self._request(make_call(), timeout)
         )
-        # Release the ticket second, when a delayed hand-over request can no longer create it.
+        # If a hand-over was attempted, release its ticket too. The lease must be released first,
+        # because until then a delayed hand-over request could still create the ticket.
         if acquisition.handed_over is not None:
             await self.release(
                 acquisition.handed_over, timeout=timeout, cooldown_until=cooldown_until, retry=retry
@@ -206,14 +209,18 @@ class PostgresBackend(
         timeout: float,
     ) -> NotOwned | None:
         acquisition, state = lease.acquisition, lease.acquisition.get_state()
-        # Without a response, a later release may find that this request already ended the lease.
+        # Count this request as a release until its response arrives. If the response is lost, a
+        # later release may find the lease already gone, and must know that this request could be
+        # the cause.
         state.release_count += 1
         reply = await self._request_with_retry(
             lambda: self._build_lease_call(lease, operation, duration_ms, payload), timeout
         )
         state.release_count -= 1
         acquisition.handed_over = None
-        if state.pending_acquires:  # A delayed acquire request must find a tombstone.
+        # An earlier acquire request got no reply and may still reach the server. Send a release,
+        # which stores a tombstone that makes the server reject that request.
+        if state.pending_acquires:
             with suppress(TransientError):
                 await self.release(acquisition, timeout=timeout)
         return _parse_not_owned(reply)
@@ -237,8 +244,9 @@ class PostgresBackend(
             row = await adapter.fetch_one(
                 statement, (schema, build_key(self._prefix, name), lease.value)
             )
-        # Includes the serialization failure that PostgreSQL raises if another client acquired the
-        # lock after the transaction's snapshot.
+        # Whatever the error, check whether the lease was lost. For example, PostgreSQL raises a
+        # serialization failure if another client acquired the lock after the transaction took its
+        # snapshot.
         except Exception:
             with suppress(TransientError, LockError):
                 if not_owned := await check_ownership():
@@ -301,9 +309,10 @@ class PostgresBackend(
 
     @property
     def is_subscribed(self) -> bool:
-        # Without a subscription, waiters poll often, and the polls of many waiters would delay the
-        # first one in the queue. Behind a pooler, claim a subscription once there are many waiters,
-        # so that they poll rarely. `HeadWaiterPoller` still wakes the first one.
+        # Notifications do not work behind a connection pooler, so waiters normally poll often. With
+        # many waiters, those polls would delay the first waiter in the queue. In that case, return
+        # True anyway, which makes the waiters poll rarely. `HeadWaiterPoller` still wakes the first
+        # waiter often.
         return self._batcher.is_subscribed or (
             self._batcher.is_pooled and len(self._waiters) > MAX_BATCH_SIZE
         )
@@ -324,8 +333,9 @@ class PostgresBackend(
         self._waiters.pop(token, None)
 
     def on_notification(self, message: str) -> None:
-        # A notification never counts as a grant: any role can send one, and even a read-only role
-        # can read the waiters' owner tokens.
+        # Only wake the waiter, which then asks the server whether it holds the lock. The
+        # notification itself cannot be trusted, because any database role can send one, and even a
+        # read-only role can read the waiters' owner tokens.
         if waiter := self._waiters.get(tokens.parse_owner_token(message)):
             waiter.wake()
 

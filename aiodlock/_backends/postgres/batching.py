@@ -4,10 +4,12 @@ Only one request is in flight at a time. Calls made in the meantime are queued a
 the next request, so they share one transaction and one disk flush. Calls therefore arrive in order,
 and the number of connections does not depend on the number of tasks.
 
-A dedicated task sends the requests, so cancelling a caller never interrupts one. A queued call
-whose caller has stopped waiting is not sent. Any error closes the connection and fails all pending
-calls, and the next call reconnects. The exception is a row that another transaction has locked:
-only the calls for that lock are affected, and they are queued again.
+A dedicated task sends the requests, so cancelling a caller never interrupts a request. A queued
+call is not sent if its caller has stopped waiting.
+
+If a request fails, the connection is closed and all pending calls fail. The next call reconnects.
+One error is handled differently: if another transaction has locked the row of a lock, the calls for
+that lock are queued again, and the other calls proceed.
 """
 
 from __future__ import annotations
@@ -30,8 +32,9 @@ from .commands import CallResult, ProcedureCall
 from .connection import PostgresDatabase, translate_error
 
 MAX_BATCH_SIZE: Final = 100
-# `_CANCEL_ABANDONED` finds overdue calls by their text. The timeout is part of the text, so that a
-# client never cancels the calls of another client that has a longer timeout.
+# The query `_CANCEL_ABANDONED` cancels calls that have exceeded their timeout, and identifies them
+# by their SQL text. The text includes the timeout, so that a client never cancels the calls of
+# another client that has a longer timeout.
 _STATEMENT: Final = "CALL {schema}.aiodlock_v1($1, $2, $3, NULL) /* timeout {timeout_ms} ms */"
 _CANCEL_ABANDONED: Final = """
 SELECT pg_cancel_backend(pid) FROM pg_stat_activity
@@ -39,7 +42,8 @@ WHERE datname = current_database() AND usename = session_user AND wait_event = '
   AND query = $1 AND query_start < now() - $2::int * interval '1 ms'
 """
 _MAX_TIMEOUT_MS: Final = 2**31 - 1
-# A login takes several round trips, and the server starts a process for it.
+# Connecting needs more time than a normal request, because logging in takes several round trips and
+# the server must start a new process.
 _MIN_CONNECT_TIMEOUT_S: Final = 2.0
 
 
@@ -47,17 +51,20 @@ class NotificationListener(Protocol):
     """Receives the notifications of a `RequestBatcher`."""
 
     def on_notification(self, message: str) -> None:
-        """Handle a notification, which any database user may have sent."""
+        """Handle a notification. Do not trust `message`, because any database user can send it."""
 
     def on_notifications_missed(self) -> None:
-        """Handle possibly missed notifications after subscribing or losing the connection."""
+        """Called after subscribing or disconnecting, when notifications may have been missed."""
 
 
 class RequestBatcher:
-    """Sends procedure calls in batches. Queues at most one call per calling task or lease."""
+    """Sends procedure calls in batches.
+
+    The queues are bounded, because each calling task or lease has at most one call in them.
+    """
 
     is_pooled = False
-    """Whether each request may reach a different server process, which rules out LISTEN."""
+    """Whether the connection goes through a pooler, in which case LISTEN cannot be used."""
     wants_subscription = False
     is_subscribed = False
     _connection: Any = None
@@ -77,7 +84,8 @@ class RequestBatcher:
         self._listener = listener
         self._channel = channel
         self._request_timeout = request_timeout
-        # Holders' calls are sent first, so that many waiters cannot make a lease expire.
+        # Calls from lock holders have their own queue and are sent first. Otherwise, polls from
+        # many waiters could delay an extension until the lease expires.
         self._holder_calls: deque[ProcedureCall] = deque()
         self._other_calls: deque[ProcedureCall] = deque()
         self._inflight_calls: list[ProcedureCall] = []
@@ -105,7 +113,8 @@ class RequestBatcher:
     async def aclose(self) -> None:
         await cancel_and_wait(self._send_task)
         self._drop_connection(self._connection)
-        await asyncio.sleep(0)  # The socket closes in the next event loop iteration.
+        # Yield once, because the socket is only closed in the next event loop iteration.
+        await asyncio.sleep(0)
 
     async def _send_all(self) -> None:
         try:
@@ -117,7 +126,9 @@ class RequestBatcher:
                     if self.wants_subscription and not (self.is_subscribed or self.is_pooled):
                         await self._subscribe()
                     await self._send_batch()
-        except BaseException as error:  # asyncpg has no single exception for a broken connection.
+        # Catch everything, because asyncpg raises many different exceptions for a broken
+        # connection.
+        except BaseException as error:
             self._drop_connection(self._connection)
             for calls in (self._inflight_calls, self._holder_calls, self._other_calls):
                 for call in calls:
@@ -139,7 +150,8 @@ class RequestBatcher:
         rows = [call.prepare_row() for call in batch]
         try:
             response = await self._execute_rows(rows, skip_locked=False)
-        # The whole batch was rolled back. Send it again and skip the locked rows.
+        # Another transaction has locked a row, so the server rolled back the whole batch. Send the
+        # batch again, and tell the server to skip the calls whose rows are locked.
         except asyncpg.LockNotAvailableError:
             response = await self._execute_rows(rows, skip_locked=True)
         *replies, results = json.loads(response)
@@ -159,9 +171,10 @@ class RequestBatcher:
     async def _execute_rows(self, rows: object, *, skip_locked: bool) -> str:
         self._warning = None
         reply = await self._fetch(self._database.schema, rows, skip_locked)
-        # When the wait for a synchronous standby is cancelled, PostgreSQL reports success with only
-        # a warning. That warning is localized and has no SQLSTATE of its own, so treat any warning
-        # as a failure.
+        # If a commit is cancelled while it waits for a synchronous standby, PostgreSQL reports
+        # success and only sends a warning. We cannot recognize that particular warning, because its
+        # text is localized and its SQLSTATE is generic. Any warning is therefore treated as a
+        # failure.
         if self._warning is not None:
             raise TransientError(f"the commit may not have reached the standby: {self._warning}")
         return reply
@@ -179,9 +192,10 @@ class RequestBatcher:
         timeout_ms = min(clock.to_milliseconds(self._request_timeout), _MAX_TIMEOUT_MS)
         statement = _STATEMENT.format(schema=self._database.schema, timeout_ms=timeout_ms)
         # A server process that is waiting for a standby does not notice that its client has
-        # disconnected, so each timeout would leak a process. A dedicated session avoids this with
-        # `statement_timeout`. Behind a pooler, that setting would affect other programs, so cancel
-        # the overdue calls instead.
+        # disconnected, so each timed-out request would leave a process behind. On a direct
+        # connection, `statement_timeout` ends the wait. Behind a pooler, that setting would also
+        # affect other applications, so explicitly cancel the calls that have exceeded their
+        # timeout.
         if self.is_pooled:
             with suppress(asyncpg.InsufficientPrivilegeError):
                 await connection.execute(_CANCEL_ABANDONED, statement, timeout_ms)

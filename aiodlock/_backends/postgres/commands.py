@@ -1,4 +1,4 @@
-"""Calls to the procedure in `sql/entry.sql`, and the client state that they update."""
+"""Classes that represent calls to the stored procedure in `sql/entry.sql`."""
 
 from __future__ import annotations
 
@@ -15,22 +15,24 @@ from ..._core.errors import NotAllowedError
 CallResult: TypeAlias = list[Any] | NotAllowedError | TransientError
 
 _TOMBSTONE_MS: Final = 60_000
-# A request carries at most one payload that is larger than this, to keep requests fast.
+# To keep requests fast, each batch contains at most one payload that is larger than this.
 _LARGE_PAYLOAD_BYTES: Final = 20_000
 _UNESCAPED_CHARS: Final = string.punctuation.replace("%", " ")
 
 
 @functools.lru_cache(maxsize=1024)
 def build_key(prefix: str, name: str) -> str:
-    """Return a lock's row key. It is ASCII without NUL, so any database encoding accepts it."""
+    """Return the key of a lock's row, percent-encoded so that it is valid in any encoding."""
     return quote(f"{prefix}{{{name}}}", _UNESCAPED_CHARS, errors="surrogatepass")
 
 
 class ProcedureCall:
     """One call in a batch. The meaning of `duration_ms` and `payload` depends on `operation`."""
 
-    owner = holder_slot = ""  # `holder_slot` is the `seat` column in `sql/tables.sql`.
-    secondary_ms = 0  # The waiter TTL of an acquire call, or the tombstone TTL of a release.
+    owner = holder_slot = ""  # `holder_slot` is stored in the `seat` column. See `sql/tables.sql`.
+    # The call's second duration. For an acquire call, this is the TTL of the waiter's queue entry.
+    # For a release call, it is the TTL of the tombstone (see `ReleaseCall`).
+    secondary_ms = 0
     timeout_message = "request timed out"
 
     def __init__(
@@ -47,12 +49,15 @@ class ProcedureCall:
         self.future: asyncio.Future[CallResult] = asyncio.Future()
 
     def prepare_row(self) -> list[str | None]:
-        """Return the call's arguments. Runs just before sending, when no request is in flight."""
+        """Return the call's arguments as one row of the batch.
+
+        This method is called just before the batch is sent, when no other request is in flight.
+        """
         durations = str(self.duration_ms), str(self.secondary_ms)
         return [self.operation, self.key, self.owner, self.holder_slot, *durations, self.payload]
 
     def on_skipped(self) -> None:
-        """Record that the server skipped the call because its row was locked. It had no effect."""
+        """Record that the server did not run the call, because the lock's row was locked."""
         self.timeout_message = "the lock's row in aiodlock_lease is locked by another transaction"
 
     def on_reply(self, reply: list[Any]) -> None:
@@ -65,14 +70,17 @@ class ProcedureCall:
 
 
 class AcquisitionState:
-    """Counts an acquisition's unanswered acquire calls and the releases that were sent."""
+    """Tracks how many acquire calls got no reply and how many release calls were sent."""
 
     pending_acquires = 0
     release_count = 0
 
 
 class AcquisitionCall(ProcedureCall):
-    """A call for one acquisition. If `value` is given, the call applies only to that grant."""
+    """A call that belongs to one acquisition.
+
+    If `value` is given, the call takes effect only if the lock's current lease has that value.
+    """
 
     def __init__(
         self,
@@ -91,7 +99,11 @@ class AcquisitionCall(ProcedureCall):
 
 
 class AcquireCall(AcquisitionCall):
-    """An acquire call. If it gets no reply, it may still reach the server after the release."""
+    """A call that acquires a lock.
+
+    If the call gets no reply, it may have been delayed. It can then still reach the server after
+    the client has released the lock.
+    """
 
     sent_at = 0.0
 
@@ -127,7 +139,11 @@ class AcquireCall(AcquisitionCall):
 
 
 class ReleaseCall(AcquisitionCall):
-    """A release call. Leaves a tombstone if a delayed acquire call may still arrive."""
+    """A call that releases a lock.
+
+    If an earlier acquire call got no reply, the release also stores a tombstone. This is a marker
+    that makes the server reject that acquire call if it arrives later.
+    """
 
     def __init__(
         self, prefix: str, acquisition: Acquisition[AcquisitionState], cooldown_until: float | None

@@ -27,27 +27,31 @@ _URL_USAGE: Final = (
     "url must look like postgresql://user:password@host:5432/database?sslmode=require, with "
     "special characters percent-encoded"
 )
-# Options for SQLAlchemy or libpq. asyncpg would send them to the server, which rejects them.
+# These URL options are meant for SQLAlchemy or libpq. They must be removed, because asyncpg would
+# pass them on to the server, which would reject them.
 _IGNORED_OPTION_PATTERN: Final = re.compile(
     r"(prepared_)?statement_cache_size|prepare_threshold|async_fallback|pgbouncer"
     r"|(connect_|command_)?timeout|keepalives\w*"
 )
 _SSL_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
-# An undefined function or table.
+# The SQLSTATE codes for an undefined function and an undefined table.
 _MISSING_SCHEMA_SQLSTATES: Final = ("42883", "42P01")
-# A failed login, an unknown database or schema, a missing privilege, or a bad setting.
+# The SQLSTATE codes for a failed login, an unknown database or schema, a missing privilege, and an
+# invalid setting.
 _DENIED_SQLSTATES: Final = ("28", "3D000", "3F000", "42501", "42704", "22023")
 # PgBouncer uses one SQLSTATE for all errors, so only the message distinguishes them.
 _POOLER_DENIED_PATTERN: Final = re.compile("authentication failed|no such|unsupported startup")
-_HOST_SPREAD_S: Final = 1.0  # Attempts on all hosts in the URL start within this time.
-_ADDRESS_SPREAD_S: Final = 0.5  # The same for the addresses of one host.
+# The connection attempts to all hosts in the URL start within this many seconds.
+_HOST_SPREAD_S: Final = 1.0
+# The connection attempts to all IP addresses of one host start within this many seconds.
+_ADDRESS_SPREAD_S: Final = 0.5
 _FIND_SCHEMA: Final = (
     "SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = 'aiodlock_lease'::regclass"
 )
 
 
 class PostgresDatabase:
-    """The database that an asyncpg or SQLAlchemy URL refers to.
+    """Opens connections to the database that an asyncpg or SQLAlchemy URL refers to.
 
     Raises:
         TypeError, ValueError: The URL is invalid. The message never includes any part of it.
@@ -72,10 +76,10 @@ class PostgresDatabase:
         self._last_ip: str | None = None
 
     async def connect(self) -> Any:
-        """Connect to the first usable host, starting with the one that worked last.
+        """Connect to the first usable host, starting with the host that was used most recently.
 
-        The connection caches no prepared statements, because a pooler would lose them. The caller
-        must apply a timeout.
+        The statement cache is disabled, because prepared statements do not survive behind a
+        connection pooler. This method has no timeout, so the caller must apply one.
         """
         hosts = self._hosts
         try:
@@ -103,8 +107,9 @@ class PostgresDatabase:
             errors = group.exceptions
         else:
             return connection
-        # A host name often has an address that nothing listens on, such as ::1 for localhost. The
-        # error from that address must not hide a wrong password.
+        # A host name often has an address that nothing listens on, such as ::1 for localhost.
+        # Prefer the errors from addresses that responded, so that "connection refused" does not
+        # hide a more useful error such as a wrong password.
         raise _combine_errors(
             [failure for failure in errors if not isinstance(failure, OSError)] or errors
         )
@@ -133,7 +138,8 @@ class PostgresDatabase:
     async def has_dedicated_session(self, connection: Any) -> bool:
         """Return whether `connection` always reaches the same server process.
 
-        A pooler is detected by the fake process ID that it reports.
+        A connection pooler reports a fake process ID at login. It is detected by comparing that ID
+        with the result of `pg_backend_pid()`.
         """
         pid = connection.get_server_pid()
         return self._is_session_pooler or pid == await connection.fetchval(
@@ -162,7 +168,8 @@ def translate_error(error: BaseException, name: str) -> NotAllowedError | Transi
         translated = TransientError("the server is a standby, or is read-only")
     elif isinstance(error, ConnectionRefusedError):
         translated = TransientError(f"cannot connect to PostgreSQL: {message}")
-    elif isinstance(error, FileNotFoundError):  # The error does not name the file.
+    # The original error does not say which file is missing, so list the candidates.
+    elif isinstance(error, FileNotFoundError):
         translated = TransientError(
             "file not found; check sslrootcert, sslcert, sslkey and the Unix socket path"
         )
@@ -175,7 +182,10 @@ def translate_error(error: BaseException, name: str) -> NotAllowedError | Transi
 
 
 def _combine_errors(errors: Sequence[Exception]) -> Exception:
-    """Return one error for several servers. It is permanent only if all of them denied access."""
+    """Combine the connection errors from several servers into one error.
+
+    The result is a permanent error only if every server denied access.
+    """
     translated = [translate_error(error, "") for error in errors]
     if len(errors) == 1 or all(isinstance(failure, NotAllowedError) for failure in translated):
         return errors[0]
@@ -185,7 +195,9 @@ def _combine_errors(errors: Sequence[Exception]) -> Exception:
 async def _resolve_host(host: str) -> Sequence[str | None]:
     """Return the IP addresses of a URL's host, or `[None]` to leave the choice to asyncpg."""
     name = unquote(host.partition(":")[0])
-    if not name or name.startswith(("/", "[")):  # PGHOST, a Unix socket, or an IPv6 address.
+    # An empty name (which selects PGHOST), a Unix socket path and an IPv6 address need no lookup
+    # here.
+    if not name or name.startswith(("/", "[")):
         return [None]
     return [address.ip for address in await resolve_endpoint(Endpoint(name, 0))]
 
@@ -210,7 +222,11 @@ def _parse_options(query: str) -> dict[str, str]:
 
 
 def _parse_hosts(netloc: str, options: dict[str, str]) -> Iterator[str]:
-    """Yield each host with its port. Removes `host` and `port` from `options` if it uses them."""
+    """Yield each host in the URL, together with its port.
+
+    Hosts and ports can also be given as the `host` and `port` options. If those options are used,
+    they are removed from `options`.
+    """
     hosts = netloc or quote(options.pop("host", ""), safe=",:[]")
     ports = options.pop("port", "") if hosts else ""
     if hosts and "" in hosts.split(","):

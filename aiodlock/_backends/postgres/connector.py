@@ -1,4 +1,4 @@
-"""Find the server that accepts a connection, among several hosts and their addresses."""
+"""Try several hosts and IP addresses, and use the first that accepts a connection."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ async def connect_to_any(
 ) -> tuple[_T, Any]:
     """Return the first target that accepts a connection, and that connection.
 
-    The attempts start in order within `spread_s` seconds, and a failure starts the next one early.
-    The caller must apply a timeout.
+    The attempts run concurrently. They start one after another, evenly spaced over `spread_s`
+    seconds. If an attempt fails, the next attempt starts immediately. This function has no timeout,
+    so the caller must apply one.
 
     Raises:
         ExceptionGroup: Every attempt failed. It has one error per target, in the same order.
@@ -50,7 +51,7 @@ def _discard_connection(attempt: asyncio.Task[Any]) -> None:
 
 
 class AsyncpgLoop:
-    """The running event loop, with two workarounds for asyncpg."""
+    """A proxy for the running event loop that works around two limitations of asyncpg."""
 
     def __init__(self, ip: str | None) -> None:
         self._loop = asyncio.get_running_loop()
@@ -60,9 +61,10 @@ class AsyncpgLoop:
         return getattr(self._loop, name)
 
     async def create_connection(self, factory: Any, host: str, port: int, **options: Any) -> Any:
-        """Connect to the chosen IP address, like libpq's `hostaddr`, which asyncpg lacks.
+        """Connect to the chosen IP address instead of resolving `host`.
 
-        The URL keeps the host name, because TLS verification and `.pgpass` need it.
+        libpq has the `hostaddr` option for this, but asyncpg does not. The IP address cannot simply
+        be put in the URL, because TLS verification and `.pgpass` need the host name.
         """
         if options.get("ssl"):
             options.setdefault("server_hostname", host)
@@ -71,7 +73,8 @@ class AsyncpgLoop:
     def create_future(self) -> asyncio.Future[Any]:
         """Return a future that never logs "Future exception was never retrieved".
 
-        asyncpg abandons a future when it is cancelled just before TLS negotiation.
+        If a connection attempt is cancelled just before TLS negotiation, asyncpg leaves behind a
+        future that nothing awaits.
         """
         future = self._loop.create_future()
         future.add_done_callback(lambda done: done.cancelled() or done.exception())

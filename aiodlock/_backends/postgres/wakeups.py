@@ -1,7 +1,8 @@
 """Polling that replaces notifications behind a connection pooler.
 
-An ordinary waiter soon backs off to one poll per second, which would leave a busy lock idle most of
-the time. This client's first waiter for each lock is therefore woken more often.
+Without notifications, a waiter soon backs off to one poll per second. A contended lock would then
+stay free for most of the time between holders. To avoid that, the client makes its first waiter for
+each lock poll more often.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Final
 
 from ..._core.backend import Waiter
 
-# The interval grows while the holder stays the same.
+# The poll interval grows while the lock has the same holder, and is reset when the holder changes.
 _MIN_POLL_INTERVAL_S: Final = 0.01
 _BACKOFF_FACTOR: Final = 1.3
 _MAX_POLL_INTERVAL_S: Final = 1.0
@@ -23,11 +24,12 @@ _MAX_POLL_INTERVAL_S: Final = 1.0
 class _LocalWaiters:
     timer: asyncio.TimerHandle
     fencing_token: int
-    tokens: dict[str, None] = field(default_factory=dict)  # In arrival order.
+    # The waiters' owner tokens, in arrival order.
+    tokens: dict[str, None] = field(default_factory=dict)
 
 
 class HeadWaiterPoller:
-    """Periodically wakes the first local waiter of each lock, using one timer per lock."""
+    """Periodically wakes this client's first waiter for each lock, using one timer per lock."""
 
     def __init__(self, waiters: Mapping[str, Waiter]) -> None:
         self._waiters = waiters

@@ -1,1 +1,4 @@
-"""The ZooKeeper backend, with its own protocol client. The lock algorithm is in `contender`."""
+"""The ZooKeeper backend, which implements the ZooKeeper wire protocol itself.
+
+The lock algorithm is in `contender.py`.
+"""

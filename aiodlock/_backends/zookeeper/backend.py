@@ -1,8 +1,9 @@
-"""The backend interface for ZooKeeper: assigns a session and a queue to each acquisition.
+"""The ZooKeeper backend class, which assigns a session and a queue to each acquisition.
 
-A ZooKeeper session has one timeout for all of its ephemeral znodes, so the backend opens one
-session per TTL in use, rounded up to whole seconds. Sessions and queues are created on demand, and
-a periodic sweep removes idle ones. The lock algorithm is in `contender`.
+All ephemeral znodes of a ZooKeeper session share that session's timeout. The backend therefore
+opens a separate session for each TTL in use, after rounding the TTL up to whole seconds. Sessions
+and queues are created on demand, and a timer periodically removes those that are idle. The lock
+algorithm is in `contender.py`.
 """
 
 from __future__ import annotations
@@ -44,12 +45,14 @@ _T = TypeVar("_T")
 _MAX_CONCURRENT_CREATES: Final = 100
 _SWEEP_INTERVAL_S: Final = 2.0
 _IDLE_TIMEOUT_S: Final = 10.0
-# Operations without a TTL use any session. If there is none, they open one for the default TTL.
+# Operations that have no TTL, such as inspecting a lock, can use any open session. If no session is
+# open, they open a session for this TTL.
 _DEFAULT_TTL_MS: Final = 30_000
 
 
 class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
-    # Watch events arrive on the request connection, and losing it wakes every watching waiter.
+    # No separate subscription is needed, because watch events arrive on the same connection as
+    # replies. If that connection is lost, every waiter that set a watch is woken.
     is_subscribed = True
     max_extend_batch = 100
 
@@ -62,9 +65,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         self._request_timeout = request_timeout
         self._requests = InflightRequests(request_timeout)
         self._create_limiter = asyncio.Semaphore(_MAX_CONCURRENT_CREATES)
-        self._sessions: dict[int, ZooKeeperSession] = {}  # By TTL in seconds.
+        self._sessions: dict[int, ZooKeeperSession] = {}  # Keyed by TTL in seconds.
         self._queues: dict[tuple[ZooKeeperSession, str], LockQueue] = {}
-        self._waiters: dict[str, Waiter] = {}  # By owner token.
+        self._waiters: dict[str, Waiter] = {}  # Keyed by owner token.
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._is_closed = False
 
@@ -98,9 +101,10 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         return result
 
     async def _acquire_create_slot(self, timeout: float) -> None:
-        """Limit the number of concurrent creates.
+        """Wait until the number of concurrent requests that create a znode is below the limit.
 
-        If thousands were sent at once, all would time out, and extensions would queue behind them.
+        If thousands of these requests were sent at once, they would all time out, and they would
+        also delay the requests that extend leases.
         """
         try:
             async with asyncio.timeout(timeout if self._create_limiter.locked() else None):
@@ -137,10 +141,12 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             and cooldown_until > clock.now()
             and contender.queue is not None
         ):
-            # `run()` uses a cooldown to back off after a failure. Keep the znode until it ends.
+            # `run()` uses a cooldown to back off after a failure. Keep the znode until the cooldown
+            # ends.
             contender.expire_at(cooldown_until)
             return Released(True, None, False)
-        # If the release has not succeeded by then, the contender retries in the background.
+        # If the release has not succeeded within `timeout`, the contender keeps trying to delete
+        # the znode in the background.
         contender.expire_at(clock.now() + timeout)
         if retry:
             return await self._request_with_retry(acquisition.name, contender.release, timeout)
@@ -153,7 +159,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
 
         async def release() -> Released:
             contender.attach(LockQueue(self._get_any_session(), self.key_for(name)))
-            contender.is_in_doubt = True  # Makes the contender search for its znode by token.
+            # The name of the znode is unknown. This flag makes the contender search for it by owner
+            # token.
+            contender.is_in_doubt = True
             return await contender.release()
 
         return await self._request_with_retry(name, release, timeout)
@@ -210,7 +218,8 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
         self._drop_idle_queues(listed_before=math.inf)
-        # A task that is still using its lock keeps the znode until the session expires.
+        # Closing a session deletes its znodes, which would free locks that tasks are still using.
+        # Let such sessions expire instead of closing them.
         queues = self._queues.values()
         holding_sessions = {
             queue.session
@@ -303,9 +312,10 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         )
 
     async def _delete_orphans(self, session: ZooKeeperSession) -> None:
-        """Delete the session's znodes that no contender owns.
+        """Delete the session's znodes that do not belong to any current acquisition.
 
-        Does not count as using `session`, because closing an idle session also deletes them.
+        This does not reset the session's idle time, because closing an idle session deletes those
+        znodes anyway.
         """
         if (future := session.send_if_connected(protocol.GET_EPHEMERALS)) and (
             reply := await future
@@ -323,7 +333,8 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         for key, queue in tuple(self._queues.items()):
             if not queue.contenders and queue.listed_at < listed_before:
                 del self._queues[key]
-                # The server also removes empty containers, but at most 10,000 per minute.
+                # Delete the lock's container znode if it is empty. The server also does this, but
+                # only for up to 10,000 containers per minute.
                 if queue.container_exists or not queue.znodes:
                     queue.session.send_if_connected(protocol.pack_delete(queue.path))
 
@@ -338,5 +349,8 @@ async def _wait_for_lock_reply(name: str, request: asyncio.Task[_T], timeout: fl
 
 
 def _escape(text: str) -> str:
-    """Percent-encode `text`. Paths cannot contain NUL or emoji; `/` and braces are delimiters."""
+    """Percent-encode `text` for use in a znode name.
+
+    ZooKeeper paths cannot contain NUL or emoji, and we use slashes and braces as delimiters.
+    """
     return quote(text, safe=":")

@@ -1,12 +1,14 @@
 """A ZooKeeper session, which owns ephemeral znodes and survives reconnects.
 
-The leader expires a session and deletes its znodes when it has received nothing from the session
-for the session timeout. Pings are sent from the event loop, so a blocked loop lets the session
-expire, as a lease requires.
+If the leader hears nothing from a session for the session timeout, it expires the session and
+deletes its znodes. The client sends pings from the event loop. If the event loop is blocked, the
+session therefore expires and its locks are freed, just as a lease would expire.
 
-The client may be connected to a follower. A follower answers pings even when it is cut off from the
-leader, and it reports active sessions to the leader only twice per tick. A ping therefore only
-counts once a write sent at least half a tick later has succeeded.
+A reply to a ping does not prove that the leader knows about the ping, because the client may be
+connected to a follower. A follower answers pings even when it is cut off from the leader, and it
+reports active sessions to the leader only twice per tick (the server's `tickTime`). The client
+therefore treats a ping as confirmed only after a write, sent at least half a tick after that ping,
+has succeeded.
 """
 
 from __future__ import annotations
@@ -28,12 +30,14 @@ from ..urls import ParsedUrl
 from . import protocol
 from .protocol import RequestDeniedError, ZooKeeperConnection
 
-# Fractions of the session timeout. The timeout is at least two ticks, so the leader may take a
-# quarter of it to learn of a ping. Up to a twelfth may pass between two pings. That leaves two
-# thirds for a lease.
+# These are fractions of the session timeout. The leader may take half a tick (the server's
+# `tickTime`) to learn of a ping. The session timeout is at least two ticks, so that delay is at
+# most a quarter of the timeout. Another twelfth of the timeout is allowed for the time between two
+# pings. The remaining two thirds are the longest TTL that a lease can have.
 _PING_LAG_RATIO, _LEASE_RATIO = 1 / 4, 2 / 3
-# These apply if the server capped the timeout at its maximum. That maximum spans many ticks, so the
-# lag is a smaller fraction of it.
+# These fractions are used instead if the server reduced the session timeout to its
+# `maxSessionTimeout`. That maximum is many ticks long, so the leader's delay in learning of a ping
+# is a smaller fraction of the timeout.
 _CAPPED_PING_LAG_RATIO, _CAPPED_LEASE_RATIO = 1 / 8, 3 / 4
 _PINGS_PER_TIMEOUT: Final = 16
 _MAX_TIMEOUT_MS: Final = 0x7FFFFFFF
@@ -41,8 +45,9 @@ _CLOSE_TIMEOUT_S: Final = 1.0
 
 
 class ZooKeeperSession:
-    """A session for leases of `ttl_s` seconds. Connects on first use and reconnects until it ends.
+    """A ZooKeeper session for leases with a TTL of `ttl_s` seconds.
 
+    The session connects on first use, and reconnects automatically until it expires or is closed.
     `timeout_ms` is the session timeout that the server granted, or 0 before the first connection.
     """
 
@@ -52,7 +57,9 @@ class ZooKeeperSession:
         self.url = url
         self.timeout_ms = 0
         self.has_ended = False
-        self.may_have_orphans = False  # Set when the znode of an unanswered create is not found.
+        # True if a create request got no response and its znode was not found afterwards. The
+        # server may still create that znode later.
+        self.may_have_orphans = False
         self.last_used_at = clock.now()
         self.tls = tls
         self._requested_timeout_ms = round(ttl_s * 1000 / _LEASE_RATIO)
@@ -60,12 +67,13 @@ class ZooKeeperSession:
         self.servers = AddressRotation(random.sample(url.endpoints, len(url.endpoints)))
         self._credentials = bytes(8) + protocol.pack_fields(bytes(16))  # Session ID and password.
         self._connection: ZooKeeperConnection | None = None
-        self._last_error: Exception | None = None  # Why no server accepted the connection.
+        # The error from the last round of connection attempts, if every server failed.
+        self._last_error: Exception | None = None
         self._state_changed = asyncio.Event()
         self._connect_task: asyncio.Task[None] | None = None
-        # The leader was in contact with the session at or after this time.
+        # The leader is known to have heard from this session at or after this time.
         self._confirmed_at = 0.0
-        # The send and reply times of each ping.
+        # For each recent ping, the time when it was sent and the time when its reply arrived.
         self._pings: deque[tuple[float, float]] = deque(maxlen=_PINGS_PER_TIMEOUT)
 
     @property
@@ -81,7 +89,8 @@ class ZooKeeperSession:
     def compute_deadline(self, ttl_ms: int) -> float:
         """Return the deadline of a lease, assuming that a write sent now succeeds.
 
-        The deadline is shortened only if pings were missed because the event loop was blocked.
+        The deadline is normally `ttl_ms` from now. It is earlier only if the event loop was blocked
+        and missed pings, because the session could then expire sooner.
         """
         now = clock.now()
         ratio = _CAPPED_PING_LAG_RATIO if self.is_timeout_capped else _PING_LAG_RATIO
@@ -100,8 +109,9 @@ class ZooKeeperSession:
             RequestDeniedError: Every server rejected the client.
         """
         self.last_used_at = clock.now()
-        # With so little time left, a lease would expire before the next ping counts. Reconnect,
-        # because a handshake counts immediately.
+        # If pings were missed, the session may be close to expiring, and a new lease would end
+        # before the next ping is confirmed. Reconnect in that case, because a handshake renews the
+        # session on the leader immediately.
         remaining_ms = (self.compute_deadline(self.timeout_ms) - self.last_used_at) * 1000
         if self._connection is not None and remaining_ms < self.max_ttl_ms / 2:
             self._connection.abort("too many pings were missed")
@@ -148,7 +158,10 @@ class ZooKeeperSession:
             self._connect_task.add_done_callback(lambda _: self._state_changed.set())
 
     async def _connect(self) -> None:
-        """Try each server until one responds, backing off to about two rounds per second."""
+        """Try the servers in turn until one accepts the connection.
+
+        After each failed round, the delay before the next round grows, up to about half a second.
+        """
         if self._connection is not None:
             self.servers.skip(self.servers.current)
         for attempt in itertools.count(1):
@@ -171,13 +184,17 @@ class ZooKeeperSession:
             await asyncio.sleep(clock.apply_jitter(delay, random.random()))
 
     def _get_connect_timeout(self, attempt: int, failure_count: int) -> float:
-        """Return a short timeout in the first round, so a request can reach another server."""
+        """Return the timeout for connecting to one server.
+
+        The timeout is short in the first round of attempts, so that a pending request still has
+        time to reach another server.
+        """
         should_fail_fast = attempt == 1 and failure_count < len(self.servers) - 1
         return self._read_timeout_s / 2 if should_fail_fast else self._request_timeout
 
     @property
     def _read_timeout_s(self) -> float:
-        """The read timeout, which leaves enough time to resume the session on another server."""
+        """How long to wait for a reply, leaving time to resume the session on another server."""
         return min(self._request_timeout, self.timeout_ms / 5000 or self._request_timeout)
 
     async def _connect_to_server(self, server: ServerAddress, timeout_s: float) -> None:
@@ -206,8 +223,10 @@ class ZooKeeperSession:
                 connection.abort("the connection was closed")
 
     async def _handshake(self, connection: ZooKeeperConnection) -> None:
-        # Other clients send the last zxid that they saw, and a server that has lost its data then
-        # rejects them indefinitely. Send zero, and make the server catch up with a sync instead.
+        # Other ZooKeeper clients send the last transaction ID (zxid) that they saw. A server that
+        # has lost its data never reaches that ID, so it rejects those clients indefinitely. We send
+        # zero instead, and follow the handshake with a sync request to make sure that the server is
+        # up to date.
         sent_at, requested_ms = clock.now(), min(self._requested_timeout_ms, _MAX_TIMEOUT_MS)
         connect_request = (
             struct.pack(">iqi", 0, 0, self.timeout_ms or requested_ms) + self._credentials + b"\0"
@@ -222,7 +241,8 @@ class ZooKeeperSession:
             reply.read_bytes(reply.read_int())
         )
         self.timeout_ms = min(timeout_ms, self.timeout_ms or timeout_ms)
-        self._confirmed_at = sent_at  # A handshake always reaches the leader.
+        # Unlike a ping, a successful handshake is known to have reached the leader.
+        self._confirmed_at = sent_at
         self._pings.clear()
 
     def _ping(self, connection: ZooKeeperConnection) -> None:
@@ -243,7 +263,11 @@ class ZooKeeperSession:
 
 
 def _combine_failures(failures: list[tuple[ServerAddress, Exception]]) -> Exception:
-    """Return a permanent error only if every server refused, since one may be misconfigured."""
+    """Combine the connection errors from all servers into one error.
+
+    The result is a permanent error only if every server denied access, because a single server may
+    just be misconfigured.
+    """
     _, last_error = failures[-1]
     if all(isinstance(error, RequestDeniedError) for _, error in failures):
         return last_error

@@ -1,16 +1,18 @@
-"""The ZooKeeper lock algorithm: one acquisition's znode, from creation to confirmed deletion.
+"""The ZooKeeper lock algorithm, which manages the znode of one acquisition until it is deleted.
 
-An ephemeral znode lasts as long as its session, which may be months. Each contender therefore has
-an expiry time on the client's clock, which every poll or extension moves forward. When that time is
-reached, the client deletes the znode, and retries until the server confirms the deletion.
+An ephemeral znode lasts as long as its session, which may be months. The client must therefore
+enforce the TTL itself. Each contender (a holder or waiter) has an expiry time on the client's
+clock, which every poll or extension moves forward. When that time is reached, the client deletes
+the znode, and retries until the server confirms the deletion.
 
-A create or delete that gets no response leaves the contender in doubt, and its next step searches
-the queue for its znode. However, a server that was frozen can still apply the request later, if the
-client has reconnected to it in the meantime. Two rules handle this:
+If a create or delete request gets no response, the contender does not know whether its znode
+exists. It sets `is_in_doubt`, and its next operation searches the queue for the znode. That search
+is not always final. A server that was frozen can still apply the request later, if the client has
+reconnected to that server in the meantime. Two rules make that safe:
 
-- A znode never holds the lock once a delete has been sent for it.
-- Every create uses a distinct name, so the backend can distinguish an orphaned znode from the
-  contender's current one.
+- Once a delete request has been sent for a znode, that znode is never used to acquire the lock.
+- Every create request uses a different name. The backend can therefore tell a znode that was
+  created late from the contender's current znode, and delete it.
 """
 
 from __future__ import annotations
@@ -28,19 +30,24 @@ from .lock_queue import LockQueue, LockZnode, parse_znode
 from .protocol import RequestDeniedError, ZooKeeperConnection
 
 _RETRY_DELAY_S: Final = 0.5
-# Sequence numbers overflow at 2**31. Before then, the container must drain and be recreated.
+# ZooKeeper's sequence numbers overflow at 2**31. Beyond this limit, new znodes are withdrawn, so
+# that the queue empties. The lock's parent znode is then recreated, which resets the numbers.
 _MAX_SEQUENCE: Final = 2_000_000_000
 
 
 class ZooKeeperContender:
-    """The znode of one owner token. `wake_waiter` makes that token's waiter poll."""
+    """Manages the znode for one acquisition.
+
+    The contender calls `wake_waiter` with its owner token when the waiting task should poll again.
+    """
 
     queue: LockQueue | None = None
     """The queue in which this contender may have a znode."""
     is_in_doubt = False
     is_abandoned = False
     _znode: LockZnode | None = None
-    _predecessor: LockZnode | None = None  # The watched znode, while the watch is set.
+    # The znode directly ahead of ours in the queue, or None if no watch is set on it.
+    _predecessor: LockZnode | None = None
     _delete_was_sent = False
     _create_count = 0
     _expires_at = 0.0
@@ -54,7 +61,7 @@ class ZooKeeperContender:
     ) -> None:
         self._token = token
         self.znode_prefix = f"{self._token}|"
-        """The start of the znode's name."""
+        """The znode's name, without the sequence number that the server appends."""
         self._requests = requests
         self._wake_waiter = wake_waiter
         self._mutex = asyncio.Lock()  # Serializes creating and deleting the znode.
@@ -64,10 +71,10 @@ class ZooKeeperContender:
         return self._znode is not None
 
     def poll_locally(self, waiter_ttl_ms: int) -> Refused | None:
-        """Return a refusal from the cached queue, or None if a request is needed.
+        """Answer a poll from the cached copy of the queue, or return None if a request is needed.
 
-        The cache is used while the watch is set and the listing is fresh, which mainly helps in
-        long queues.
+        The cached copy is used only if it is recent and the znode ahead of this waiter is being
+        watched. This mainly saves requests when the queue is long.
         """
         queue, znode = self.queue, self._znode
         if queue is None or znode is None or self._predecessor is None or queue.is_stale:
@@ -111,7 +118,8 @@ class ZooKeeperContender:
         deadline = queue.session.compute_deadline(ttl_ms)
         if await connection.request(protocol.pack_touch(queue.build_path(znode))) is None:
             return NotOwned(await _fetch_holder(queue, connection))
-        if self._znode is None:  # The contender expired during the request.
+        # The lease expired on the client during the request, and the znode is being deleted.
+        if self._znode is None:
             return NotOwned(None)
         if not self.is_abandoned:
             self._expires_at = max(self._expires_at, clock.now() + ttl_ms / 1000)
@@ -119,7 +127,9 @@ class ZooKeeperContender:
 
     async def release(self) -> Released:
         queue = self.queue
-        if queue is None:  # No need to wait for an attempt that is still connecting.
+        # There is no znode. Return without taking the mutex, which may be held by an acquire
+        # attempt that is still connecting.
+        if queue is None:
             return Released(False, None, self._delete_was_sent)
         async with self._mutex:
             had_znode, was_retried = self.has_znode, self._delete_was_sent
@@ -135,7 +145,7 @@ class ZooKeeperContender:
         queue.contenders.add(self)
 
     def detach(self) -> None:
-        """Forget the queue, once the znode is gone or can no longer be deleted."""
+        """Remove this contender from its queue, after its znode is gone or cannot be deleted."""
         if self.queue is not None:
             self.queue.contenders.discard(self)
         if self._timer is not None:
@@ -194,7 +204,7 @@ class ZooKeeperContender:
     async def _sync_znode(
         self, queue: LockQueue, connection: ZooKeeperConnection, ttl_ms: int
     ) -> int | None:
-        """Create or check the znode, and update `queue`.
+        """Create the znode or check that it still exists, and update the cached `queue`.
 
         Returns:
             The fencing token if a write has confirmed that the znode exists, otherwise None.
@@ -216,7 +226,7 @@ class ZooKeeperContender:
     async def _locate_in_queue(
         self, queue: LockQueue, connection: ZooKeeperConnection
     ) -> int | None:
-        """Return the number of znodes ahead of this one, or None if it is not in the queue."""
+        """Return the number of znodes ahead of ours, or None if ours is not in the queue."""
         if self._znode is None:
             return None
         if self._znode.sequence > _MAX_SEQUENCE:
@@ -230,10 +240,10 @@ class ZooKeeperContender:
     async def _wait_or_withdraw(
         self, queue: LockQueue, connection: ZooKeeperConnection, index: int, may_wait: bool
     ) -> Refused | None:
-        """Watch the predecessor, or leave the queue if `may_wait` is false.
+        """Watch the znode directly ahead of ours, or leave the queue if `may_wait` is false.
 
         Returns:
-            The refusal, or None if the predecessor has already been deleted.
+            A `Refused` result, or None if the znode ahead of ours has already been deleted.
         """
         refused = _make_refusal(queue, index - 1)
         if not may_wait:
@@ -242,8 +252,9 @@ class ZooKeeperContender:
         self._predecessor = queue.znodes[index - 1]
         path = queue.build_path(self._predecessor)
         connection.watches[path] = functools.partial(self._on_watch_event, queue, self._predecessor)
-        # Watch the predecessor's children, although it has none. Unlike a data watch, this is
-        # triggered by deletion but not by the holder's extensions.
+        # Set a child watch on the predecessor, although it never has children. A child watch fires
+        # only when the znode is deleted. A data watch would also fire each time the holder extends
+        # its lease.
         if await connection.request(protocol.pack_get_children(path, watch=True)):
             return refused
         connection.watches.pop(path, None)
@@ -282,17 +293,18 @@ class ZooKeeperContender:
         if reply:
             return reply.read_stat().czxid
         if container_future is not None and await container_future is None:
-            # The path in the URL may not exist yet.
+            # The parent path given in the URL may not exist yet, so create any missing parts of it.
             parts = queue.path.split("/")
             for path in ("/".join(parts[:depth]) for depth in range(2, len(parts))):
-                # Check first, because the user may not have permission to create ancestors.
+                # Check whether the znode exists first, because the user may not have permission to
+                # create znodes at this level.
                 if not await connection.request(protocol.pack_exists(path)):
                     await connection.request(create(path, protocol.PERSISTENT))
         return None
 
     async def _recover_znode(self, queue: LockQueue, connection: ZooKeeperConnection) -> None:
-        # List the queue after a write, because a request sent through another server may not have
-        # been committed yet.
+        # Send a write before listing the queue. An earlier request that went through another server
+        # may not have been committed yet, and the write makes the listing wait for it.
         connection.request(protocol.pack_touch(queue.path))
         await queue.refresh(connection)
         self._znode = next(

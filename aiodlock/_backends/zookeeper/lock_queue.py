@@ -1,10 +1,12 @@
-"""A session's cached view of one lock's queue.
+"""A cached copy of one lock's queue, shared by the tasks that use one session.
 
-A lock is a container znode. Each acquisition has an ephemeral sequential child named `<owner
-token>|<ttl in ms>|<attempt>|<sequence number>`. The server assigns increasing sequence numbers, so
-a new znode can never get ahead of an existing one. Any listing that includes a contender's znode,
-however old, therefore includes all of its possible predecessors. This lets the tasks of a client
-share one listing and rarely refresh it.
+Each lock is stored as a container znode. Each holder or waiter creates an ephemeral sequential
+child of it, named `<owner token>|<ttl in ms>|<attempt>|<sequence number>`.
+
+The server assigns increasing sequence numbers, so a new znode can never get ahead of an existing
+znode. If a listing of the queue includes a waiter's znode, it therefore also includes every znode
+that can still be ahead of that waiter, no matter how old the listing is. This lets tasks share one
+listing and rarely refresh it.
 """
 
 from __future__ import annotations
@@ -22,15 +24,18 @@ from .connection import ZooKeeperSession
 from .protocol import ReplyReader, ZooKeeperConnection
 
 _ZNODE_PATTERN: Final = re.compile(r"(.+)\|([0-9]{1,10})\|[0-9]+\|(-?[0-9]{1,10})")
-# A listing stays fresh for this long per znode, so the listing work per second does not grow with
-# the length of the queue.
+# A listing of the queue is reused for this many seconds per znode in it. Longer queues are thus
+# listed less often, and the number of znodes listed per second stays constant.
 _MAX_AGE_PER_ZNODE_S: Final = 0.001
 _MAX_LISTED_WAITERS: Final = 1000
 _MAX_INSPECT_ATTEMPTS: Final = 5
 
 
 class LockZnode(NamedTuple):
-    """The znode of a holder or waiter. `ttl_s` is the full TTL; the remaining time is unknown."""
+    """The znode of a holder or waiter.
+
+    `ttl_s` is the full TTL in seconds, because ZooKeeper cannot report how much of it remains.
+    """
 
     sequence: int
     name: str
@@ -38,7 +43,10 @@ class LockZnode(NamedTuple):
     ttl_s: float
 
     def build_value(self, fencing_token: int = 0) -> str:
-        """Return `<owner token>/<fencing token>`, or just the token of another library's znode."""
+        """Return the lease value, in the form `<owner token>/<fencing token>`.
+
+        For a znode that another library created, return only the token in its name.
+        """
         value = tokens.format_value(self.token, fencing_token)
         return value if tokens.parse_value(value) else self.token
 
@@ -46,7 +54,8 @@ class LockZnode(NamedTuple):
 def parse_znode(name: str) -> LockZnode | None:
     """Parse a znode name. Return None if it is not the name of a lock znode."""
     name_match = _ZNODE_PATTERN.fullmatch(name)
-    # An overflowed counter produces negative numbers, which must sort last.
+    # If the server's counter overflows, sequence numbers become negative. Convert them to unsigned
+    # numbers, so that they sort last.
     return (
         LockZnode(int(name_match[3]) % 2**32, name, name_match[1], int(name_match[2]) / 1000)
         if name_match
@@ -55,10 +64,10 @@ def parse_znode(name: str) -> LockZnode | None:
 
 
 class LockQueue:
-    """One lock's queue.
+    """A cached copy of one lock's queue.
 
     Attributes:
-        znodes: The znodes of all clients as last listed, starting with the holder's.
+        znodes: The znodes of all clients in the most recent listing. The holder's znode is first.
         contenders: This client's contenders that may have a znode in the queue.
     """
 
@@ -67,7 +76,7 @@ class LockQueue:
         self.path = path
         self.znodes: list[LockZnode] = []
         self.contenders: set[Any] = set()
-        self.container_exists = False  # The last known state.
+        self.container_exists = False  # Whether the lock's parent znode existed when last seen.
         self.listed_at = 0.0
         self._last_reply: ReplyReader | None = None
 
@@ -88,11 +97,12 @@ class LockQueue:
             del self.znodes[index]
 
     async def refresh(self, connection: ZooKeeperConnection) -> None:
-        """List the queue again, after all requests made so far."""
+        """List the queue again. The listing reflects all earlier requests on `connection`."""
         reply = await connection.request_coalesced(protocol.pack_get_children(self.path))
         if reply is None:
             self.znodes = []
-        elif reply is not self._last_reply:  # Parse a shared reply only once.
+        # Concurrent callers receive the same reply, so only the first caller parses it.
+        elif reply is not self._last_reply:
             known = {znode.name: znode for znode in self.znodes}
             parsed = (
                 known.get(name) or parse_znode(name) for name in copy.copy(reply).read_strings()
@@ -101,9 +111,11 @@ class LockQueue:
         self._last_reply, self.listed_at = reply, clock.now()
 
     async def read_snapshot(self, *, include_waiters: bool) -> LockSnapshot:
-        """Return the holder and waiters.
+        """Return the lock's holder and waiters.
 
-        The fencing token is omitted if, in every attempt, the holder is gone before it can be read.
+        Reading the holder's fencing token takes a second request, and is retried if the holder
+        changes in between. If the holder changes during every attempt, the fencing token is
+        omitted.
         """
         connection = await self.session.get_connection()
         connection.request(protocol.SYNC)

@@ -1,8 +1,8 @@
-"""The subset of the ZooKeeper wire protocol that locks need, on one connection.
+"""The parts of the ZooKeeper wire protocol that locks need.
 
-Each message is a length followed by its fields. Requests are numbered with an xid, and the server
-processes and answers them in order. Watch events, which report that a znode was deleted, arrive
-between the replies.
+Each message consists of its length followed by its fields. Each request has an ID called the xid,
+and the server processes and answers requests in order. Watch events, which report that a znode was
+deleted, can arrive between the replies.
 
 Based on `zookeeper.jute`, `ZooDefs` and `KeeperException` in the ZooKeeper source code.
 """
@@ -34,7 +34,7 @@ _ANY_VERSION, _ALL_PERMISSIONS = -1, 31
 _RESERVED_XIDS: Final = {_PING: -2, _AUTH: -4}
 _WATCH_XID, _NODE_DELETED = -1, 2
 
-_NO_EFFECT_CODES: Final = (-101, -110, -111)  # NoNode, NodeExists and NotEmpty.
+_NO_EFFECT_CODES: Final = (-101, -110, -111)  # The errors NoNode, NodeExists and NotEmpty.
 _DENIED_MESSAGES: Final = {
     -6: "the server is older than 3.6",
     -8: "the path in the URL is not valid on this server",
@@ -46,10 +46,10 @@ _DENIED_MESSAGES: Final = {
     -124: "the server requires another authentication scheme, such as SASL",
     -125: "the quota for the path is exceeded",
 }
-# Large enough for a list of 500,000 names. Smaller than four ASCII letters read as a length, so a
-# server that uses a text protocol is detected.
+# This limit is large enough for a list of 500,000 znode names. It also detects a server that speaks
+# a text protocol, because any four ASCII letters exceed the limit when they are read as a length.
 _MAX_MESSAGE_BYTES: Final = 1 << 27
-# A reduced `read_timeout_s` takes effect within this time.
+# The read timeout is checked at least this often, in case `read_timeout_s` has been reduced.
 _TIMEOUT_CHECK_INTERVAL_S: Final = 0.25
 
 
@@ -72,31 +72,37 @@ def pack_fields(*fields: int | str | bytes) -> bytes:
 PING: Final = pack_fields(_PING)
 CLOSE: Final = pack_fields(_CLOSE)
 SYNC: Final = pack_fields(_SYNC, "/")
-"""Makes the server catch up with the leader before it processes the next request."""
+"""A request that makes the server catch up with the leader before it handles the next request."""
 GET_EPHEMERALS: Final = pack_fields(_GET_EPHEMERALS, "/")
-"""Lists the paths of all ephemeral znodes of the session."""
+"""A request that lists the paths of all ephemeral znodes of the session."""
 GET_CONFIG: Final = pack_fields(_GET_DATA, "/zookeeper/config") + b"\0"
 
 
 def pack_auth(user: str, password: str) -> bytes:
-    """Encode a digest login. Any password is accepted; a wrong one is a different identity."""
+    """Encode a login request for the digest authentication scheme.
+
+    ZooKeeper accepts any password. A wrong password just identifies the client as a different user.
+    """
     return pack_fields(_AUTH, 0, "digest", f"{user}:{password}")
 
 
 def pack_create(path: str, mode: int, *, is_private: bool) -> bytes:
-    """Encode a create request. The reply has the created path, followed by the znode's stat."""
+    """Encode a create request. The reply contains the new znode's path and its metadata."""
     acl_id = ("auth", "") if is_private else ("world", "anyone")
     opcode = _CREATE_CONTAINER if mode == CONTAINER else _CREATE
     return pack_fields(opcode, path, "", 1, _ALL_PERMISSIONS, *acl_id, mode)
 
 
 def pack_touch(path: str) -> bytes:
-    """Encode an empty write, which a majority must commit. The reply is the znode's stat."""
+    """Encode a request that writes empty data to a znode. The reply is the znode's metadata.
+
+    Unlike a read, this request only succeeds if a majority of the servers commit it.
+    """
     return pack_fields(_SET_DATA, path, "", _ANY_VERSION)
 
 
 def pack_exists(path: str) -> bytes:
-    """Encode an exists request. The reply is the znode's stat."""
+    """Encode an exists request. The reply is the znode's metadata."""
     return pack_fields(_EXISTS, path) + b"\0"
 
 
@@ -111,7 +117,12 @@ def pack_delete(path: str) -> bytes:
 
 
 class ZnodeStat(NamedTuple):
-    """The ID of the transaction that created a znode, and its time on the leader's wall clock."""
+    """The fields that we use from a znode's metadata.
+
+    Attributes:
+        czxid: The ID of the transaction that created the znode.
+        ctime_ms: The creation time according to the leader's clock, in Unix milliseconds.
+    """
 
     czxid: int
     ctime_ms: int
@@ -144,7 +155,7 @@ class ReplyReader:
 
 
 ReplyFuture = asyncio.Future[ReplyReader | None]
-"""The result is None if the znode was missing, already existed or was not empty."""
+"""A future for a reply. Its result is None for the errors NoNode, NodeExists and NotEmpty."""
 
 
 class ZooKeeperConnection(asyncio.Protocol):
@@ -162,9 +173,13 @@ class ZooKeeperConnection(asyncio.Protocol):
         self.closed: asyncio.Future[str] = self._loop.create_future()
         """Resolves to the reason why the connection closed."""
         self.watches: dict[str, Callable[[bool], None]] = {}
-        """One-shot callbacks by path. The argument is whether the znode is known to be deleted."""
+        """A callback for each watched path, which is called at most once.
+
+        Its argument is True if the znode was deleted. It is False for any other event, and when the
+        connection closes.
+        """
         self._last_xid = 0
-        # The read timeout limits how long a request stays here.
+        # The requests that are waiting for a reply. The read timeout limits how long they wait.
         self._pending: deque[tuple[int | None, ReplyFuture]] = deque()
         self._write_buffer: list[bytes] = []
         self._coalesced: dict[bytes, ReplyFuture] = {}
@@ -173,7 +188,7 @@ class ZooKeeperConnection(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
 
     def handshake(self, connect_request: bytes) -> ReplyFuture:
-        """Send the first message, which has no xid."""
+        """Send the session handshake, which is the only request without a request ID (xid)."""
         return self._enqueue(connect_request, None, self._create_future())
 
     def request(self, request: bytes) -> ReplyFuture:
@@ -181,7 +196,10 @@ class ZooKeeperConnection(asyncio.Protocol):
         return self._enqueue_with_xid(request, self._create_future())
 
     def request_coalesced(self, request: bytes) -> ReplyFuture:
-        """Send `request` once for all callers in this loop iteration, after the other requests."""
+        """Queue `request`, merging identical requests from the same event loop iteration.
+
+        The merged request is sent after all other requests from that iteration.
+        """
         if request not in self._coalesced:
             self._coalesced[request] = self._create_future()
         return asyncio.shield(self._coalesced[request])
@@ -232,8 +250,9 @@ class ZooKeeperConnection(asyncio.Protocol):
         if not self._pending or self._pending[0][0] != xid:
             raise TransientError("the server sent an unexpected response")
         if code and code not in _NO_EFFECT_CODES and code not in _DENIED_MESSAGES:
-            # For example "session expired" or "session moved". Reconnecting reveals the state of
-            # the session.
+            # This includes errors such as "session expired" and "session moved". Raising closes the
+            # connection, and the client finds out whether the session is still alive when it
+            # reconnects.
             raise TransientError(f"ZooKeeper returned error {code}")
         _, future = self._pending.popleft()
         if code in _DENIED_MESSAGES:
@@ -286,4 +305,5 @@ class ZooKeeperConnection(asyncio.Protocol):
 def _fail_future(future: ReplyFuture, error: Exception) -> None:
     if not future.done():
         future.set_exception(error)
-        future.exception()  # Mark the error as retrieved, since some requests are never awaited.
+        # Some requests are never awaited. Retrieve the exception so that asyncio does not log it.
+        future.exception()

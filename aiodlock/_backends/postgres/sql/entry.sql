@@ -1,15 +1,17 @@
--- Entry points for clients. Function names include a version, so that old and new clients can share
--- the tables.
+-- The procedure and functions that clients call. Their names include a version number, so that
+-- clients of different versions can use the same tables at the same time.
 
 -- Run a batch of calls in one transaction.
 --
 -- _schema   Quoted name of this procedure's schema. The caller's search path is ignored.
--- _calls    One row per call, with the operation, lock name, owner token or lease value, seat (see
---           the table aiodlock_lease), two durations in ms, and a payload. Rows are sorted by lock
---           name to prevent deadlocks.
--- _skips    If false, a row that stays locked fails the whole batch after 200 ms. If true, calls
---           whose row is locked are skipped and return ["blocked"].
--- _answers  Output. A JSON array with one reply per call, followed by the cached results by name.
+-- _calls    One row per call. The columns are the operation, the lock name, the owner token or
+--           lease value, the seat (which identifies a shared holder, see aiodlock_lease), two
+--           durations in milliseconds, and a payload. The rows must be sorted by lock name to
+--           prevent deadlocks.
+-- _skips    What to do if another transaction has locked a row. If false, the whole batch fails
+--           after waiting for 200 ms. If true, the call is skipped and returns ["blocked"].
+-- _answers  Output. A JSON array with one reply per call. An extra last item maps lock names to
+--           the cached results of `once` calls.
 CREATE OR REPLACE PROCEDURE aiodlock_v1(
   _schema text, _calls text[], _skips bool, INOUT _answers json
 ) LANGUAGE plpgsql AS $$
@@ -17,13 +19,15 @@ DECLARE
   _must_last bool;
   _settings text;
 BEGIN
-  -- Each statement must see what was committed while it waited for a row lock. Only a procedure can
-  -- switch the isolation level within one request, without session state that a pooler would lose.
+  -- Use READ COMMITTED, because each statement must see the changes that were committed while it
+  -- waited for a row lock. This is why the entry point is a procedure. A function cannot switch the
+  -- isolation level, and a session setting would be lost behind a connection pooler.
   IF current_setting('transaction_isolation') <> 'read committed' THEN
     COMMIT;
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
   END IF;
-  -- Plans are cached, so a plan created for an empty table must also be fast on a large one.
+  -- Force index scans. Query plans are cached, so a plan that was created while a table was empty
+  -- must still be fast when the table is large.
   _settings := set_config('enable_seqscan', 'off', true)
     || set_config('enable_bitmapscan', 'off', true)
     || set_config('plan_cache_mode', 'force_generic_plan', true)
@@ -34,22 +38,27 @@ BEGIN
 
   SELECT * INTO _answers, _must_last FROM aiodlock_v1_dispatch(_calls, _skips);
 
-  -- Losing a poll or a plain release in a crash is harmless, because the leftover state expires. A
-  -- grant must be durable. A retry that finds its work already done has still locked a row, which
-  -- is a write, so its commit also waits until the standby has the earlier attempt.
+  -- Decide whether the commit must be durable. Grants must survive a crash. Losing a poll or a
+  -- plain release is harmless, because any queue entry or lease that is left over simply expires.
+  --
+  -- A retried call may find that its first attempt already did the work. The retry still locks a
+  -- row, which counts as a write. Its commit therefore waits until the standby has also received
+  -- the first attempt.
   IF NOT _must_last THEN
     _settings := set_config('synchronous_commit', 'off', true);
   ELSIF current_setting('synchronous_commit') IN ('off', 'local') THEN
     _settings := set_config('synchronous_commit', 'on', true);
   END IF;
-  -- The client treats any warning as an unconfirmed commit, so enable warnings only for the commit.
+  -- The client assumes that any warning means that the standby did not confirm the commit. Warnings
+  -- were therefore suppressed until now, and are enabled only for the commit.
   _settings := set_config('client_min_messages', 'warning', true);
   -- Commit before replying, so that a client that does not read the reply cannot keep rows locked.
   COMMIT;
 END $$;
 
--- Run the calls of aiodlock_v1. This is a separate function because the type of _row can only be
--- resolved after the search path is set. _must_last is set to true if the commit must be durable.
+-- Run a batch of calls on behalf of the procedure aiodlock_v1. This is a separate function because
+-- the type of the variable _row can only be resolved after the procedure has set the search path.
+-- The output parameter _must_last is true if the commit must be durable.
 CREATE OR REPLACE FUNCTION aiodlock_v1_dispatch(
   _calls text[], _skips bool, OUT _answers json, OUT _must_last bool
 ) LANGUAGE plpgsql AS $$
@@ -72,7 +81,8 @@ BEGIN
       END IF;
     END IF;
 
-    -- Fast path for releasing an exclusive lock with no waiters. Only an optimization.
+    -- Fast path for releasing an exclusive lock that has no waiters. The general code below would
+    -- give the same result.
     IF _call[1] = 'release' AND _call[4:6] = '{"",0,0}' THEN
       UPDATE aiodlock_lease SET ends = 'epoch' WHERE name = _call[2] AND seat = '' AND waiters = 0
         AND starts_with(value, _call[3] || '/') AND ends > clock_timestamp();
@@ -82,10 +92,12 @@ BEGIN
       END IF;
     END IF;
 
-    WHILE _call[1] NOT IN ('inspect', 'names') LOOP  -- Runs twice if the row must be created.
+    -- Lock the main row of the lock. If the row does not exist, create it and try again.
+    WHILE _call[1] NOT IN ('inspect', 'names') LOOP
       SELECT * INTO _row FROM aiodlock_lease WHERE name = _call[2] AND seat = '' FOR NO KEY UPDATE;
       EXIT WHEN FOUND;
-      -- Count existing waiters, in case the row was deleted manually.
+      -- Initialize the waiter count from the queue. The queue may not be empty if someone deleted
+      -- the row manually.
       INSERT INTO aiodlock_lease (name, purge_at, waiters, kind)
       SELECT _call[2], aiodlock_v1_tomorrow(), count(*), coalesce(min(aiodlock_v1_kind(token)), '')
       FROM aiodlock_waiter WHERE name = _call[2]
@@ -110,28 +122,35 @@ BEGIN
         WHEN 'hand_over' THEN aiodlock_v1_hand_over(_row, _call[3], _call[5]::int8, _call[7])
         WHEN 'keep' THEN aiodlock_v1_keep(_row, _call[3], _call[5]::int8, _call[7])
         WHEN 'inspect' THEN aiodlock_v1_inspect(_call[2], _call[7] IS NOT NULL)
-        WHEN 'names' THEN aiodlock_v1_names(left(_call[2], -1))  -- Strip the closing brace.
+        -- Remove the closing brace from the key, which leaves the prefix to search for.
+        WHEN 'names' THEN aiodlock_v1_names(left(_call[2], -1))
       END;
       _must_last := true;
     END IF;
     _replies := _replies || _reply;
   END LOOP;
 
-  IF _cached_names IS NOT NULL THEN  -- Results can be large, so send each only once per batch.
+  -- Cached results can be large, so send each result once per batch instead of once per call.
+  IF _cached_names IS NOT NULL THEN
     SELECT json_object_agg(about, result) INTO _results
     FROM aiodlock_note WHERE about = ANY (_cached_names);
   END IF;
   _answers := to_json(array_append(_replies, _results));
   IF _new_name_count > 0 OR _row.name IS NOT NULL AND random() < 0.02 THEN
-    -- Purge last, because it locks rows out of name order.
+    -- Purge after all the calls have run. Purging does not lock rows in name order, so doing it
+    -- earlier could cause a deadlock.
     PERFORM aiodlock_v1_purge(10 + 2 * _new_name_count);
   END IF;
 END $$;
 
--- Guard a lease inside the user's transaction, so that the lock cannot be granted to another owner
--- until the transaction ends. Return true if the lease is still held, and false if it is not.
--- Return NULL if the row is now locked but the transaction's snapshot may be too old to show its
--- owner. The SET clause restores the caller's search path on return.
+-- Guard a lease inside the user's transaction. This locks the lease's row, so that the lock cannot
+-- be granted to another owner until the transaction ends.
+--
+-- Return true if the lease is still held, and false if it is not. Return NULL if the row was
+-- locked, but the transaction's snapshot may be too old to show the current owner. The client must
+-- then check the owner with a separate request.
+--
+-- The SET clause makes PostgreSQL restore the caller's search path when the function returns.
 CREATE OR REPLACE FUNCTION aiodlock_v1_guard(_schema text, _name text, _value text)
 RETURNS bool LANGUAGE plpgsql SET search_path = pg_catalog AS $$
 DECLARE
@@ -145,8 +164,9 @@ BEGIN
     RETURN false;
   END IF;
   PERFORM pg_try_advisory_xact_lock_shared(aiodlock_v1_guard_id(_name, _seat));
-  -- A row lock has no TTL, and by default the server takes two hours to detect a dead client
-  -- machine. Reduce that to 30 s until the transaction ends, but keep any stricter setting.
+  -- If the client's machine dies, the row stays locked until the server notices, which takes two
+  -- hours by default. Change the TCP settings for this transaction to reduce that to 30 s. Settings
+  -- that are already stricter are left unchanged.
   PERFORM set_config(setting, most::text, true)
   FROM (VALUES ('tcp_keepalives_idle', 10), ('tcp_keepalives_interval', 5),
                ('tcp_keepalives_count', 4), ('tcp_user_timeout', 30000)) limits (setting, most)
@@ -160,22 +180,24 @@ BEGIN
     WHERE name = _name AND seat = _seat AND value = _value AND ends > clock_timestamp());
 END $$;
 
--- Return the advisory lock key that marks a guard. pg_locks does not list row locks, so a guard
--- also takes a shared advisory lock with this key. The marker is for inspection only and blocks
--- nothing.
+-- Return the advisory lock key that shows that a lease is guarded by a transaction. pg_locks does
+-- not list row locks, so aiodlock_v1_guard also takes a shared advisory lock with this key. That
+-- advisory lock only makes the guard visible to inspection. It does not block any operation.
 CREATE OR REPLACE FUNCTION aiodlock_v1_guard_id(_name text, _seat text)
 RETURNS int8 LANGUAGE sql STABLE AS $$
   SELECT hashtextextended(current_schema() || ' ' || _name || _seat, 0)
 $$;
 
--- Return the advisory locks that could be guard markers, with the IDs of their server processes.
+-- Return the advisory locks that aiodlock_v1_guard may have taken, with the IDs of the server
+-- processes that hold them.
 CREATE OR REPLACE FUNCTION aiodlock_v1_guards() RETURNS TABLE (id int8, pid int) LANGUAGE sql AS $$
   SELECT (classid::int8 << 32) | objid::int8, pid FROM pg_locks
   WHERE locktype = 'advisory' AND objsubid = 1 AND pid IS NOT NULL
     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 $$;
 
--- Delete up to _most expired results and tombstones, and up to _most locks unused for a day.
+-- Delete expired results and tombstones, and locks that have not been used for a day. At most _most
+-- rows of aiodlock_note and _most locks are deleted per call.
 CREATE OR REPLACE FUNCTION aiodlock_v1_purge(_most int) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   _name text;
@@ -195,19 +217,21 @@ BEGIN
   END LOOP;
 END $$;
 
--- Return a snapshot of a lock as a JSON array. Waiters and guards are listed only if _tells_queue.
+-- Return a snapshot of a lock as a JSON array with the items below. The last two lists are empty
+-- unless _tells_queue is true.
 --
 --   ["seen", null, null, server time in microseconds, last fencing token,
 --    number of holders, number of waiters,
 --    up to 200 holders as [value, remaining seconds, whether it is a reader],
 --    up to 200 waiters as [owner token, seconds waited, seconds until it expires],
---    IDs of the server processes that still guard an expired lease]
+--    IDs of the server processes whose transactions still guard an expired lease]
 CREATE OR REPLACE FUNCTION aiodlock_v1_inspect(_name text, _tells_queue bool)
 RETURNS json LANGUAGE plpgsql AS $$
 BEGIN
   RETURN (
     WITH holder AS (SELECT * FROM aiodlock_lease WHERE name = _name AND ends > clock_timestamp()),
-    -- Hide long-expired waiters. If all waiters have died, no call arrives to remove them.
+    -- Leave out waiters that expired more than 6 s ago. Expired waiters are only deleted by later
+    -- calls for the same lock, so their rows can remain if all waiters have crashed.
     waiter AS (SELECT * FROM aiodlock_waiter WHERE name = _name AND ends > now() - interval '6 s')
     SELECT json_build_array(
       'seen', NULL, NULL, aiodlock_v1_now_us(),
@@ -217,15 +241,17 @@ BEGIN
             FROM holder ORDER BY ends LIMIT 200),
       ARRAY(SELECT json_build_array(token, -aiodlock_v1_left_s(came), aiodlock_v1_left_s(ends))
             FROM waiter WHERE _tells_queue ORDER BY place LIMIT 200),
-      -- Reading pg_locks is expensive, so only the CLI requests it.
+      -- Reading pg_locks is expensive, so it is only done if _tells_queue is true, as it is for the
+      -- CLI.
       ARRAY(SELECT DISTINCT pid FROM aiodlock_v1_guards() WHERE _tells_queue AND id IN (
               SELECT aiodlock_v1_guard_id(name, seat) FROM aiodlock_lease
               WHERE name = _name AND ends <= clock_timestamp())
             ORDER BY pid)));
 END $$;
 
--- Return ["seen", null, null, names], listing the locks whose names start with _begin and that are
--- held, guarded or have waiters. The range comparison relies on stored names being ASCII.
+-- List the locks whose names start with the prefix _begin and that are held, are guarded or have
+-- waiters. Return ["seen", null, null, names]. The prefix is matched with a range comparison, which
+-- works because stored names contain only ASCII characters.
 CREATE OR REPLACE FUNCTION aiodlock_v1_names(_begin text) RETURNS json LANGUAGE plpgsql AS $$
 BEGIN
   RETURN json_build_array('seen', NULL, NULL, ARRAY(

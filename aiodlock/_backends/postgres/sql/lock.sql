@@ -1,22 +1,28 @@
--- Operations on one lock. The caller has locked its main row and passes it as _row. Every operation
--- is safe to retry. Each returns a JSON array with a status, a value, the notifications that it
--- sent, and any further details. Trailing items may be omitted.
-
--- Acquire the lock, or join its queue, or refresh the caller's queue entry.
+-- Operations on one lock. The caller must lock the main row of the lock in aiodlock_lease, and pass
+-- that row as _row. Every operation is safe to retry.
 --
--- _alive_ms  Waiter TTL, or 0 to not join the queue.
--- _wish      NULL to acquire normally, 'result' to acquire only if no result is cached, or a ticket
---            value to adopt a lease that was handed over.
+-- Each operation returns a JSON array with a status, a value, the notifications that were sent, and
+-- any further details. Trailing items may be omitted. The status "ours" means that the caller owns
+-- the lease (or owned it, for a release), and "not ours" means that it does not.
+
+-- Acquire the lock. If it is not available, join its queue or refresh the caller's queue entry.
+--
+-- _alive_ms  TTL of the caller's queue entry. If 0, the caller does not join the queue.
+-- _wish      The kind of acquisition. NULL acquires normally. 'result' acquires only if no result
+--            of a `once` call is cached. Any other value is a hand-over ticket to adopt.
 --
 -- Returns one of
---   ["ours", lease value]  Acquired.
---   ["refused", value of the holder that expires first, notifications, its remaining seconds,
---    queue position, number of waiters, last fencing token, whether it has expired but is guarded]
---   ["kept"]               A result is cached.
+--   ["ours", lease value]  The lock was acquired.
+--   ["refused", ...]       The lock is not available. The remaining items are the value of the
+--                          lease that expires first, the notifications sent, the seconds left on
+--                          that lease, the caller's queue position, the number of waiters, the
+--                          last fencing token, and whether that lease has expired but is still
+--                          guarded by a transaction.
+--   ["kept"]               The result of a `once` call is cached.
 --   ["taken"]              The name is in use as another type of lock.
---   ["late", lock value]   The lock does not hold the ticket.
+--   ["late", lock value]   The ticket is no longer valid.
 --   ["guarded"]            The ticket is valid, but a transaction still guards the old lease.
---   ["given up"]           This is a delayed request of an acquisition that was already released.
+--   ["given up"]           The request was delayed, and the client has since sent a release.
 CREATE OR REPLACE FUNCTION aiodlock_v1_acquire(
   _row aiodlock_lease, _token text, _seat text, _ttl_ms int8, _alive_ms int8, _wish text
 ) RETURNS json LANGUAGE plpgsql AS $$
@@ -26,7 +32,7 @@ BEGIN
   IF EXISTS (SELECT FROM aiodlock_note WHERE about = _token) THEN
     RETURN '["given up"]';
   END IF;
-  -- The caller may already be a holder.
+  -- The caller may already hold the lock, for example after a hand-off. If so, extend its lease.
   IF _seat <> '' OR split_part(_row.value, '/', 1) = _token THEN
     UPDATE aiodlock_lease SET ends = greatest(ends, aiodlock_v1_after(_ttl_ms))
     WHERE name = _row.name AND seat = _seat AND ends > clock_timestamp()
@@ -64,7 +70,8 @@ BEGIN
   RETURN aiodlock_v1_wait(_row, _token, _ttl_ms, _alive_ms);
 END $$;
 
--- Continue aiodlock_v1_acquire for a lock that has holders or waiters.
+-- The second half of aiodlock_v1_acquire, for a lock that has holders or waiters. Add the caller to
+-- the queue, and grant it the lock if its turn has come.
 CREATE OR REPLACE FUNCTION aiodlock_v1_wait(
   _row aiodlock_lease, _token text, _ttl_ms int8, _alive_ms int8
 ) RETURNS json LANGUAGE plpgsql AS $$
@@ -82,11 +89,14 @@ BEGIN
       UPDATE aiodlock_lease SET waiters = waiters + 1 WHERE name = _row.name AND seat = '';
     END IF;
   END IF;
-  IF _row.ends <= clock_timestamp() THEN  -- The lock is free, or is a shared lock.
+  -- The main row has no active lease. Either the lock is free, or it is a shared lock, whose leases
+  -- are stored in other rows.
+  IF _row.ends <= clock_timestamp() THEN
     IF (aiodlock_v1_head(_row.name)).token <> _token THEN
       _notified := aiodlock_v1_let_in(_row.name);
     END IF;
-    -- If the caller was just admitted along with other waiters, give it the full TTL.
+    -- The call above may have handed the lock off to several waiters, including the caller. A
+    -- hand-off grants only a short lease, so extend the caller's lease to the full TTL.
     UPDATE aiodlock_lease SET ends = aiodlock_v1_after(_ttl_ms)
     WHERE name = _row.name AND seat IN ('', _token) AND value = ANY (_notified)
       AND split_part(value, '/', 1) = _token
@@ -105,11 +115,13 @@ BEGIN
   SELECT * INTO _row FROM aiodlock_lease WHERE name = _row.name AND seat = '';
   RETURN json_build_array(
     'refused', _first_to_expire.value, _notified,
-    -- An expired holder that remains is guarded. The end of a guarding transaction sends no
-    -- notification, so report 50 ms to make the first waiter poll frequently.
+    -- If the lease has expired but still blocks the lock, a transaction is guarding it. No
+    -- notification is sent when that transaction ends, so report a remaining time of 50 ms to make
+    -- the first waiter poll frequently.
     CASE WHEN _first_to_expire.ends > clock_timestamp()
       THEN aiodlock_v1_left_s(_first_to_expire.ends) ELSE 0.05 END,
-    -- Only the first waiter needs its exact position. Counting would make long queues slow.
+    -- The queue position is -1 if the caller is not queued, 0 for the first waiter, and 1 for all
+    -- other waiters. They do not need exact positions, which are slow to count in a long queue.
     CASE WHEN _alive_ms = 0 THEN -1 WHEN _head = _token THEN 0 ELSE 1 END,
     _row.waiters, _row.fence, _first_to_expire.ends <= now());
 END $$;
@@ -119,8 +131,12 @@ CREATE OR REPLACE FUNCTION aiodlock_v1_holder(_row aiodlock_lease) RETURNS text 
   SELECT CASE WHEN _row.ends > clock_timestamp() THEN _row.value END
 $$;
 
--- Release a lock or leave its queue. If _keep_ms is positive, start a cooldown of that length under
--- the cooldown token _nobody. If _tombstone_ms is positive, reject delayed requests for that long.
+-- Release a lock, or remove the caller from its queue.
+--
+-- _keep_ms       If positive, the lock stays unavailable for a cooldown of this length.
+-- _tombstone_ms  If positive, delayed acquire requests from _token are rejected for this long.
+-- _nobody        The token that is stored in place of the owner token during the cooldown.
+--
 -- Return ["ours", null, notifications] or ["not ours", lock value, notifications].
 CREATE OR REPLACE FUNCTION aiodlock_v1_release(
   _row aiodlock_lease, _token text, _seat text, _keep_ms int8, _tombstone_ms int8, _nobody text
@@ -182,8 +198,9 @@ BEGIN
   RETURN '["ours"]';
 END $$;
 
--- Cache the result of a `once` call for _keep_ms, and release the lock. All waiters are removed and
--- woken, so that none of them is handed the lock and repeats the work.
+-- Cache the result of a `once` call for _keep_ms milliseconds, and release the lock. All waiters
+-- are removed from the queue and notified, so that they read the result instead of receiving the
+-- lock and repeating the work.
 -- Return ["ours", null, notifications] or ["not ours", lock value].
 CREATE OR REPLACE FUNCTION aiodlock_v1_keep(
   _row aiodlock_lease, _value text, _keep_ms int8, _result text

@@ -1,10 +1,14 @@
--- Granting and queueing. Three row lock modes coordinate access, as they do for foreign keys.
+-- Functions that grant locks and manage the queue of waiters. They use three row lock modes, in the
+-- same way that PostgreSQL does to enforce foreign keys.
 --
 --   FOR NO KEY UPDATE  Taken first by every operation, to serialize the operations on one lock.
---   FOR KEY SHARE      Taken by a guard in the user's transaction. Conflicts only with FOR UPDATE.
---   FOR UPDATE         Taken by a grant, with SKIP LOCKED so that it fails at once if guarded.
+--   FOR KEY SHARE      Taken by Lease.guard() in the user's transaction. It conflicts only with
+--                      FOR UPDATE, so it blocks new grants but not other operations.
+--   FOR UPDATE         Taken to grant the lock. SKIP LOCKED makes the grant fail immediately if a
+--                      transaction is guarding the previous lease.
 --
--- Expiry uses clock_timestamp(), because now() is fixed before any wait for a row lock.
+-- Expiry checks use clock_timestamp(). now() returns the start time of the transaction, which is
+-- out of date after waiting for a row lock.
 
 CREATE OR REPLACE FUNCTION aiodlock_v1_now_us() RETURNS int8 LANGUAGE sql AS $$
   SELECT (date_part('epoch', clock_timestamp()) * 1e6)::int8
@@ -20,15 +24,18 @@ CREATE OR REPLACE FUNCTION aiodlock_v1_left_s(_ends timestamptz) RETURNS float8 
   SELECT date_part('epoch', _ends - clock_timestamp())
 $$;
 
--- Return the time at which a lock that is used now may be purged. It is rounded to whole hours, so
--- that the indexed column purge_at rarely changes.
+-- Return the time at which a lock may be deleted if it is not used again, which is about a day from
+-- now. The time is rounded to a whole hour, so that the indexed column purge_at rarely changes.
 CREATE OR REPLACE FUNCTION aiodlock_v1_tomorrow() RETURNS timestamptz LANGUAGE sql AS $$
   SELECT to_timestamp((floor(date_part('epoch', now()) / 3600) + 25) * 3600)
 $$;
 
--- Grant the lock if it is free or holds _ticket, unless it is guarded. Return the lease value, or
--- NULL. A fencing token is never less than the current time in microseconds, so tokens keep
--- increasing after the row is purged.
+-- Grant the lock to _token if the lock is free, or if its current value is the hand-over ticket
+-- _ticket. The grant fails while a transaction guards the previous lease. Return the new lease
+-- value, or NULL if the lock was not granted.
+--
+-- A fencing token is never less than the current time in microseconds. Fencing tokens therefore
+-- keep increasing even if the lock's row is deleted and created again.
 CREATE OR REPLACE FUNCTION aiodlock_v1_grant(
   _name text, _token text, _ends timestamptz, _ticket text = NULL
 ) RETURNS text LANGUAGE plpgsql AS $$
@@ -50,8 +57,8 @@ BEGIN
   RETURN _token || '/' || _fence;
 END $$;
 
--- Remove expired holders, and return whether the lock has no holders, guards or waiters. If so,
--- only its main row remains.
+-- Remove expired holders, and return whether the lock is unused, meaning that it has no holders, no
+-- waiters and no guarding transactions. An unused lock has only its main row left.
 CREATE OR REPLACE FUNCTION aiodlock_v1_clear(_name text) RETURNS bool LANGUAGE plpgsql AS $$
 BEGIN
   PERFORM aiodlock_v1_sweep(_name);
@@ -74,8 +81,8 @@ BEGIN
   END IF;
 END $$;
 
--- Return the first live waiter, removing the expired waiters ahead of it. An expired waiter further
--- back keeps its position, as it may just be slow.
+-- Return the first waiter that has not expired, and remove the expired waiters ahead of it. Expired
+-- waiters further back stay in the queue, because they may only be slow and may poll again.
 CREATE OR REPLACE FUNCTION aiodlock_v1_head(_name text, OUT _head aiodlock_waiter)
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -88,17 +95,18 @@ BEGIN
   END IF;
 END $$;
 
--- Notify a waiter and return the message. The message is the waiter's new lease value, or has the
--- fencing token 0 to make the waiter poll again.
+-- Send _value to a waiter as a notification, and return _value. If the lock was handed off to the
+-- waiter, _value is its new lease value. A value with the fencing token 0 only tells the waiter to
+-- poll again.
 CREATE OR REPLACE FUNCTION aiodlock_v1_tell(_value text) RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
   PERFORM pg_notify('aiodlock_' || split_part(_value, ':', 2), _value);
   RETURN _value;
 END $$;
 
--- Hand the lock off to the waiters that can have it now, in order and at most 50. Return the
--- notifications that were sent. If _wakes is true and no waiter is admitted, wake the first waiter
--- so that it learns how long it has to wait.
+-- Hand the lock off to as many waiters as can hold it now, in queue order and at most 50 per call.
+-- Return the notifications that were sent. If no waiter receives the lock and _wakes is true, tell
+-- the first waiter to poll, so that it learns how long it has to wait.
 CREATE OR REPLACE FUNCTION aiodlock_v1_let_in(_name text, _wakes bool = false)
 RETURNS text[] LANGUAGE plpgsql AS $$
 DECLARE
@@ -109,12 +117,14 @@ BEGIN
   FOR _admitted_count IN 0..50 LOOP
     _head := aiodlock_v1_head(_name);
     EXIT WHEN _head.token IS NULL;
-    -- The lease lasts until the waiter would expire, capped at 6 s in case the clock was set back.
+    -- The new lease has the same expiry as the waiter's queue entry. It is limited to 6 s from now,
+    -- in case the server's clock was set back.
     _value := CASE WHEN _admitted_count < 50 THEN
       aiodlock_v1_grant(_name, _head.token, least(_head.ends, aiodlock_v1_after(6000))) END;
     IF _value IS NULL THEN
       EXIT WHEN NOT (_admitted_count = 50 OR _admitted_count = 0 AND _wakes);
-      -- The waiter's poll continues the work.
+      -- Tell the first remaining waiter to poll. If more waiters can have the lock, that poll hands
+      -- it off to them.
       RETURN _notified || aiodlock_v1_tell(_head.token || '/0');
     END IF;
     PERFORM aiodlock_v1_leave(_name, _head.token);

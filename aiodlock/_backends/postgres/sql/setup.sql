@@ -3,11 +3,11 @@ DECLARE
   _original_path text := current_setting('search_path');
 BEGIN
 
--- Serialize the setup, because several processes may run it at the same time.
+-- Several processes may run this script at the same time, so make them take turns.
 PERFORM pg_advisory_xact_lock(hashtextextended('aiodlock', 0));
 
--- Reuse an installation that is already on the search path. A second installation in an earlier
--- schema would hide the existing leases.
+-- If the tables already exist in a schema on the search path, use that schema. Creating a second
+-- set of tables earlier on the search path would hide the existing leases from clients.
 PERFORM set_config('search_path', CAST(CAST(relnamespace AS regnamespace) AS text), true)
 FROM pg_class WHERE oid = to_regclass('aiodlock_lease');
 

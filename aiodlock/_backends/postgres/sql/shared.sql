@@ -1,18 +1,20 @@
--- Read-write locks and semaphores. The suffix of an owner token gives the type of access, which is
--- "r" for a reader, "w" for a writer, or "s" and the number of permits for a semaphore. The owner
--- token of an exclusive lock has no suffix.
+-- Read-write locks and semaphores. The suffix of an owner token shows the type of access. It is "r"
+-- for a reader and "w" for a writer. For a semaphore, it is "s" followed by the number of permits.
+-- The owner token of an exclusive lock has no suffix.
 
 -- Return the suffix of an owner token.
 CREATE OR REPLACE FUNCTION aiodlock_v1_tail(_token text) RETURNS text LANGUAGE sql IMMUTABLE AS $$
   SELECT ltrim(split_part(_token, ':', 3), '0123456789')
 $$;
 
--- Return the lock type, which is '' (exclusive), 'r' (read-write) or 's' (semaphore).
+-- Return the type of lock that an owner token belongs to, which is '' for an exclusive lock, 'r'
+-- for a read-write lock, or 's' for a semaphore.
 CREATE OR REPLACE FUNCTION aiodlock_v1_kind(_token text) RETURNS text LANGUAGE sql IMMUTABLE AS $$
   SELECT replace(left(aiodlock_v1_tail(_token), 1), 'w', 'r')
 $$;
 
--- Delete the rows of expired holders. A guarded row remains, and still counts as a holder.
+-- Delete the rows of shared holders whose leases have expired. A row that a transaction is guarding
+-- is not deleted, and still counts as a holder.
 CREATE OR REPLACE FUNCTION aiodlock_v1_sweep(_name text) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   DELETE FROM aiodlock_lease WHERE ctid = ANY (ARRAY(
@@ -20,8 +22,9 @@ BEGIN
     FOR UPDATE SKIP LOCKED));
 END $$;
 
--- Add a holder if its own limit and those of all current holders allow one more. Return the lease
--- value, or NULL.
+-- Add a holder to a read-write lock or semaphore. Each holder has a limit on the total number of
+-- holders, and both the new holder's limit and all current holders' limits must allow one more.
+-- Return the new lease value, or NULL if the holder was not added.
 CREATE OR REPLACE FUNCTION aiodlock_v1_seat(_name text, _token text, _ends timestamptz)
 RETURNS text LANGUAGE plpgsql AS $$
 DECLARE

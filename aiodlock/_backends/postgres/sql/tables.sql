@@ -1,19 +1,25 @@
--- Columns that change often are not indexed, and pages are kept half empty. This allows heap-only
--- tuple (HOT) updates, whose old row versions are reclaimed without VACUUM.
+-- In these tables, columns that change often are not indexed, and pages are kept half empty.
+-- PostgreSQL can then use heap-only tuple (HOT) updates, and reclaim old row versions without
+-- VACUUM.
 
--- Each lock has a main row, whose seat is ''. That row also stores the lease of an exclusive lock.
--- Each holder of a read-write lock or semaphore has an extra row, whose seat is its owner token.
+-- Locks and their leases. The column "seat" distinguishes the rows of one lock.
+--
+-- Every lock has a main row, in which seat is the empty string. For an exclusive lock, the main row
+-- also stores the lease. A read-write lock or semaphore has one more row per holder, in which seat
+-- is the holder's owner token.
 CREATE TABLE IF NOT EXISTS aiodlock_lease (
   name text COLLATE "C",
   seat text COLLATE "C" DEFAULT '',
   value text NOT NULL DEFAULT '',  -- "<owner token>/<fencing token>"
   ends timestamptz NOT NULL DEFAULT 'epoch',  -- The lease expires at this time.
-  -- Used only in the rows of shared holders.
-  most int,  -- Maximum number of holders, including this one. NULL for a reader.
-  -- Used only in the main row.
+  -- The next column is used only in the rows of read-write lock and semaphore holders.
+  -- The most holders that this holder allows, including itself. NULL (no limit) for a reader.
+  most int,
+  -- The remaining columns are used only in the main row.
   kind text NOT NULL DEFAULT '',  -- Lock type. See aiodlock_v1_kind.
-  fence int8 NOT NULL DEFAULT 0,  -- Last fencing token.
-  waiters int NOT NULL DEFAULT 0,  -- Stored so that polls do not have to count the waiters.
+  fence int8 NOT NULL DEFAULT 0,  -- The most recently issued fencing token.
+  -- The number of waiters, stored so that each poll does not have to count them.
+  waiters int NOT NULL DEFAULT 0,
   purge_at timestamptz,
   PRIMARY KEY (name, seat)
 ) WITH (fillfactor = 50);
@@ -21,21 +27,25 @@ CREATE TABLE IF NOT EXISTS aiodlock_lease (
 CREATE TABLE IF NOT EXISTS aiodlock_waiter (
   token text COLLATE "C" PRIMARY KEY,
   name text COLLATE "C" NOT NULL,
-  place int8 GENERATED ALWAYS AS IDENTITY,  -- Order of arrival.
-  came timestamptz NOT NULL DEFAULT clock_timestamp(),  -- Time of arrival.
-  ends timestamptz NOT NULL,  -- The waiter expires at this time unless it polls again.
+  place int8 GENERATED ALWAYS AS IDENTITY,  -- Sorts the queue in order of arrival.
+  came timestamptz NOT NULL DEFAULT clock_timestamp(),  -- When the waiter joined the queue.
+  -- The queue entry expires at this time, unless the waiter polls again.
+  ends timestamptz NOT NULL,
   UNIQUE (name, place)
 ) WITH (fillfactor = 50);
 
--- Cached results of `once` calls, keyed by lock name, and tombstones, keyed by owner token. A
--- tombstone rejects delayed requests of an acquisition that was already released.
+-- This table stores two kinds of expiring records. The cached result of a `once` call is keyed by
+-- lock name. A tombstone is keyed by owner token, and records that the owner has already sent a
+-- release. It makes the server reject any delayed acquire request from that owner.
 CREATE TABLE IF NOT EXISTS aiodlock_note (
-  about text COLLATE "C" PRIMARY KEY,  -- Lock name or owner token.
+  -- The lock name of a result, or the owner token of a tombstone.
+  about text COLLATE "C" PRIMARY KEY,
   result text,
   ends timestamptz NOT NULL
 );
 
--- CREATE INDEX IF NOT EXISTS locks the table even if the index exists, so check first.
+-- CREATE INDEX IF NOT EXISTS locks the table even if the index already exists. To avoid that, first
+-- check whether the indexes exist.
 DO $$ BEGIN
   IF to_regclass(quote_ident(current_schema()) || '.aiodlock_note_ends') IS NULL THEN
     CREATE INDEX IF NOT EXISTS aiodlock_lease_purge_at ON aiodlock_lease (purge_at);
