@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
 _SUPPORTED_CONNECTIONS: Final = (
-    "connection must be a SQLAlchemy AsyncSession or AsyncConnection (using asyncpg, psycopg or "
-    "aiosqlite), an asyncpg connection (not a pool), a psycopg AsyncConnection, or an aiosqlite or "
-    "sqlite3 connection"
+    "Unsupported connection type. Pass a SQLAlchemy AsyncSession or AsyncConnection (using "
+    "asyncpg, psycopg or aiosqlite), an asyncpg connection (not a pool), a psycopg "
+    "AsyncConnection, or an aiosqlite or sqlite3 connection"
 )
 
 Row = Sequence[Any] | None

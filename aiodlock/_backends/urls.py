@@ -62,10 +62,10 @@ def parse_url(
         TypeError, ValueError: The URL is invalid.
     """
     if not isinstance(url, str):
-        raise TypeError(f"url must be a str such as {example}; got {type(url).__name__}")
+        raise TypeError(f"The URL must be a str such as {example}; got {type(url).__name__}")
     usage = (
-        f"url must look like {example}, with ports from 1 to {_MAX_PORT} and special characters "
-        "in the user name and password percent-encoded (%2F for /)"
+        f"The URL must look like {example}. Ports must be between 1 and {_MAX_PORT}. Special "
+        "characters in the user name and password must be percent-encoded, such as %2F for '/'."
     )
     if not (parts := _URL_PATTERN.fullmatch(url)):
         raise ValueError(usage)
@@ -80,13 +80,14 @@ def parse_url(
         )
     user, _, password = map(unquote, userinfo.partition(":"))
     if password and not user:
-        raise ValueError(f"A password requires a user name; {usage}")
+        raise ValueError(f"The URL has a password but no user name. {usage}")
     pairs = (pair.partition("=") for pair in query.split("&") if pair)
     parsed_options = {name: unquote(value) for name, _, value in pairs}
     if not all(name in allowed_options and value for name, value in parsed_options.items()):
         supported = ", ".join(f"{name}=..." for name in allowed_options) or "none"
         raise ValueError(
-            f"url has an unknown or empty option; options supported by {scheme}://: {supported}"
+            "The URL has an unknown or empty query parameter. "
+            f"Parameters supported in {scheme}:// URLs: {supported}"
         )
     return ParsedUrl(
         scheme, tuple(endpoints), unquote(path).rstrip("/"), user, password, parsed_options

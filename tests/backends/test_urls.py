@@ -41,6 +41,6 @@ def test_full_url_is_parsed_and_displayed_without_secrets() -> None:
     ],
 )
 def test_invalid_url_is_rejected_without_leaking_secrets(rest: str) -> None:
-    with pytest.raises(ValueError, match=r"must look like s://a:7,b:7|s://: ca=") as error:
+    with pytest.raises(ValueError, match=r"must look like s://a:7,b:7|s:// URLs: ca=") as error:
         parse_test_url(f"s://{rest}")
     assert "secret" not in str(error.value)

@@ -482,7 +482,7 @@ async def test_unsupported_connection_error_lists_supported_types(tmp_path: Path
     with engine.connect() as blocking:
         for unsupported in (blocking, engine, "sqlite://", None, object()):
             with pytest.raises(
-                TypeError, match=r"must be a SQLAlchemy AsyncSession or .* sqlite3 connection; got"
+                TypeError, match=r"Pass a SQLAlchemy AsyncSession or .* sqlite3 connection; got"
             ):
                 await fence.claim(unsupported, FIRST)
     engine.dispose()

@@ -192,7 +192,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
     ) -> Granted | Refused:
         async with contender.mutex:
             if contender.is_abandoned:
-                raise TransientError("the acquisition was already released")
+                raise TransientError("the attempt to acquire the lock was abandoned")
             if is_queued := await contender.keep_alive(waiter_ttl):
                 self._watcher.ensure_running()
             if local_waiters.last_refusal and local_waiters.can_skip_listing(
@@ -230,7 +230,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             if remaining <= 0:
                 await self._lease_pool.revoke(result.holder.lease_id)
                 raise TransientError(
-                    "an overdue cooldown was removed; the attempt must be repeated"
+                    "the lock was blocked by an expired cooldown, which has now been removed"
                 )
         local_waiters.last_refusal = Refused(
             result.holder.value, remaining, len(contender.predecessors) - 1, result.waiters
@@ -367,7 +367,9 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             async with asyncio.timeout(timeout / 2):
                 await limiter.acquire()
         except TimeoutError:
-            raise TransientError("timed out behind earlier requests to etcd") from None
+            raise TransientError(
+                "timed out waiting for earlier requests to etcd to finish"
+            ) from None
         request = (self._polls if category in ("acquire", "poll") else self._requests).start(step())
         request.add_done_callback(lambda _: limiter.release())
         try:

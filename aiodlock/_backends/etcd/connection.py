@@ -183,7 +183,7 @@ class EtcdGateway:
             return {}
         if code in (_INVALID_ARGUMENT, _PERMISSION_DENIED, OUT_OF_RANGE, _UNAUTHENTICATED):
             if code != OUT_OF_RANGE:
-                message += "; the URL must name a user with write permission on the key prefix"
+                message += "; the URL must include a user who can write to the key prefix"
             raise NotAllowedError(f"etcd rejected the request: {message}", name="")
         if message.endswith("space exceeded"):
             message += "; to free space, compact and defragment etcd, then disarm the alarm"

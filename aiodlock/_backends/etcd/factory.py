@@ -46,10 +46,13 @@ def from_url(url: str) -> EtcdFactory:
     parsed = parse_url(url, default_port=2379, example=_EXAMPLE_URL, allowed_options=_TLS_OPTIONS)
     if parsed.path:
         raise ValueError(
-            f"url must look like {_EXAMPLE_URL}, without a path; use `prefix` to set a key prefix"
+            f"The URL must look like {_EXAMPLE_URL}, without a path. To set a key prefix, use the "
+            "'prefix' argument."
         )
     if parsed.options and parsed.scheme != "etcds":
-        raise ValueError("cacert, cert and key require TLS; use an etcds:// URL")
+        raise ValueError(
+            "The 'cacert', 'cert' and 'key' parameters require TLS; use an etcds:// URL"
+        )
     return EtcdFactory(parsed)
 
 
@@ -61,7 +64,8 @@ def _create_tls_context(files: Mapping[str, str]) -> ssl.SSLContext:
             context.load_cert_chain(files.get("cert", ""), files.get("key"), password="")
     except OSError as error:
         raise ValueError(
-            "cacert, cert and key in the URL must be paths to PEM files, and key must be "
-            f"unencrypted and used together with cert: {error.strerror}"
+            f"Cannot load the TLS files: {error.strerror}. The 'cacert', 'cert' and 'key' URL "
+            "parameters must be paths to PEM files. The private key must not be encrypted, and "
+            "'key' can only be used together with 'cert'."
         ) from None
     return context

@@ -219,7 +219,10 @@ def describe_error(error: BaseException) -> str:
     if isinstance(error, aiohttp.ClientOSError) and error.__cause__:
         error = error.__cause__
     if isinstance(error, aiohttp.ServerDisconnectedError | ConnectionResetError):
-        return "the connection was closed (if this persists, check that both sides use TLS)"
+        return (
+            "the connection was closed (if this persists, check that the client and the server "
+            "agree on whether to use TLS)"
+        )
     if isinstance(error, aiohttp.ClientResponseError):
         return f"invalid HTTP response: {' '.join(error.message.split())[:120]}"
     return str(error)

@@ -253,12 +253,14 @@ class PostgresBackend(
                     return not_owned
             raise
         if row is None or not adapter.in_transaction():
-            raise RuntimeError("guard() must be called inside a transaction, before its first read")
+            raise RuntimeError(
+                "guard() must be called inside a transaction, before reading any data"
+            )
         not_owned = None if row[0] else await check_ownership()
         if row[0] is False and not_owned is None:
             raise RuntimeError(
-                f"This transaction cannot see the lease on {name!r}. Begin the transaction after "
-                "acquiring the lock, in the database that stores the locks."
+                f"This transaction cannot see the lease on {name!r}. Acquire the lock before "
+                "beginning the transaction, and use the database in which the locks are stored."
             )
         return not_owned
 
@@ -381,7 +383,9 @@ def _make_acquire_error(
     if status == "taken":
         return make_wrong_type_error(acquisition.name)
     if status == "guarded":
-        return TransientError("a transaction guarded by the previous holder is still open")
+        return TransientError(
+            "the previous holder called guard() in a transaction that is still open"
+        )
     assert isinstance(acquisition, TicketAcquisition), f"Unexpected acquire status: {status}"
     ticket = acquisition.ticket
     reason = LostReason.ADOPTED if ticket.is_adopted_by(value or "") else LostReason.EXPIRED

@@ -24,8 +24,8 @@ _URL_PATTERN: Final = re.compile(
     r"(?P<path>/[^?#@]*)?(?:\?(?P<query>(?:[\w.]+=[^&#]*(?:&|$))*))?"
 )
 _URL_USAGE: Final = (
-    "url must look like postgresql://user:password@host:5432/database?sslmode=require, with "
-    "special characters percent-encoded"
+    "The URL must look like postgresql://user:password@host:5432/database?sslmode=require. "
+    "Special characters must be percent-encoded."
 )
 # These URL options are meant for SQLAlchemy or libpq. They must be removed, because asyncpg would
 # pass them on to the server, which would reject them.
@@ -63,7 +63,8 @@ class PostgresDatabase:
     def __init__(self, url: object) -> None:
         if not isinstance(url, str):
             raise TypeError(
-                "url must be a str; with SQLAlchemy, use url.render_as_string(hide_password=False)"
+                "The URL must be a str. To convert a SQLAlchemy URL object, use "
+                "url.render_as_string(hide_password=False)."
             )
         if (parts := _URL_PATTERN.fullmatch(url)) is None:
             raise ValueError(_URL_USAGE)
@@ -171,7 +172,8 @@ def translate_error(error: BaseException, name: str) -> NotAllowedError | Transi
     # The original error does not say which file is missing, so list the candidates.
     elif isinstance(error, FileNotFoundError):
         translated = TransientError(
-            "file not found; check sslrootcert, sslcert, sslkey and the Unix socket path"
+            "file not found; check the Unix socket path and the 'sslrootcert', 'sslcert' and "
+            "'sslkey' URL parameters"
         )
     else:
         translated = TransientError(
@@ -215,9 +217,11 @@ def _parse_options(query: str) -> dict[str, str]:
     if ssl := options.pop("ssl", "").lower():
         options.setdefault("sslmode", {"true": "verify-full", "false": "disable"}.get(ssl, ssl))
     if options.get("sslmode", "prefer").replace("_", "-") not in _SSL_MODES:
-        raise ValueError(f"sslmode in the URL must be one of {', '.join(_SSL_MODES)}")
+        raise ValueError(
+            f"The 'sslmode' parameter in the URL must be one of {', '.join(_SSL_MODES)}"
+        )
     if options.get("pooler", "session") != "session":
-        raise ValueError("pooler in the URL must be 'session' or omitted")
+        raise ValueError("The 'pooler' parameter in the URL must be 'session' or omitted")
     return options
 
 

@@ -110,7 +110,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             async with asyncio.timeout(timeout if self._create_limiter.locked() else None):
                 await self._create_limiter.acquire()
         except TimeoutError:
-            raise TransientError("timed out behind earlier requests to ZooKeeper") from None
+            raise TransientError(
+                "timed out waiting for earlier requests to ZooKeeper to finish"
+            ) from None
 
     async def extend(
         self, leases: Sequence[LeaseRef[ZooKeeperContender]], *, ttl_ms: int, timeout: float
@@ -274,8 +276,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         await session.get_connection()
         if ttl_ms > session.max_ttl_ms:
             raise protocol.RequestDeniedError(
-                f"ttl must be at most {session.max_ttl_ms / 1000:g} s (3/4 of the server's "
-                f"maxSessionTimeout of {session.timeout_ms / 1000:g} s); got ttl={ttl_ms / 1000:g}"
+                f"'ttl' must be at most {session.max_ttl_ms / 1000:g} s, which is 3/4 of the "
+                f"server's maxSessionTimeout ({session.timeout_ms / 1000:g} s); "
+                f"got ttl={ttl_ms / 1000:g}"
             )
         return session
 

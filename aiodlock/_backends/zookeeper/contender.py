@@ -112,8 +112,9 @@ class ZooKeeperContender:
         connection = await queue.session.get_connection()
         if ttl_ms > queue.session.max_ttl_ms:
             raise RequestDeniedError(
-                f"the lease's session allows a ttl of at most {queue.session.max_ttl_ms / 1000:g} "
-                f"s, got {ttl_ms / 1000:g} s; create the lock with a longer ttl"
+                f"cannot extend the lease to {ttl_ms / 1000:g} s, because its ZooKeeper session "
+                f"allows at most {queue.session.max_ttl_ms / 1000:g} s; create the lock with a "
+                "longer 'ttl'"
             )
         deadline = queue.session.compute_deadline(ttl_ms)
         if await connection.request(protocol.pack_touch(queue.build_path(znode))) is None:
@@ -199,7 +200,7 @@ class ZooKeeperContender:
             ):
                 return refused
             self._predecessor = None
-        raise TransientError("the request was abandoned")
+        raise TransientError("the attempt to acquire the lock was abandoned")
 
     async def _sync_znode(
         self, queue: LockQueue, connection: ZooKeeperConnection, ttl_ms: int
@@ -232,7 +233,10 @@ class ZooKeeperContender:
         if self._znode.sequence > _MAX_SEQUENCE:
             await self._delete_znode()
             await connection.request(protocol.pack_delete(queue.path))
-            raise TransientError("the queue has run out of sequence numbers and must drain first")
+            raise TransientError(
+                "the lock has run out of ZooKeeper sequence numbers, and cannot be acquired until "
+                "its queue is empty"
+            )
         if (index := queue.find_index(self._znode)) is None:
             self._znode, self.is_in_doubt = None, True
         return index

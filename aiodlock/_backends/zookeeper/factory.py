@@ -51,7 +51,7 @@ def from_url(url: str) -> ZooKeeperFactory:
     parsed = parse_url(url, default_port=2181, example=_EXAMPLE_URL)
     if not _PATH_PATTERN.fullmatch(parsed.path):
         raise ValueError(
-            "The path of a ZooKeeper URL must look like /apps/locks, without empty, '.' or '..' "
-            "segments, control characters or emoji"
+            "The path of a ZooKeeper URL must look like /apps/locks. It must not contain control "
+            "characters or emoji, and no segment may be empty, '.' or '..'."
         )
     return ZooKeeperFactory(parsed)

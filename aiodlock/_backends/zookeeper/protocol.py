@@ -36,7 +36,7 @@ _WATCH_XID, _NODE_DELETED = -1, 2
 
 _NO_EFFECT_CODES: Final = (-101, -110, -111)  # The errors NoNode, NodeExists and NotEmpty.
 _DENIED_MESSAGES: Final = {
-    -6: "the server is older than 3.6",
+    -6: "the server is older than ZooKeeper 3.6",
     -8: "the path in the URL is not valid on this server",
     -102: "the znode belongs to another user, or the password is wrong",
     -108: "the path contains an ephemeral znode",

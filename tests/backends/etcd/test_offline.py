@@ -24,7 +24,7 @@ from tests.support.virtual.loop import VirtualLoop
         ("etcd://me:secret@a/0", "without a path"),
         ("etcd://me:secret@a?cacert=x", "etcds://"),
         ("etcds://me:secret@a?cacert=/no/secret", "PEM files"),
-        ("etcds://me:secret@a?key=/no/secret", "together with cert"),
+        ("etcds://me:secret@a?key=/no/secret", "together with 'cert'"),
         ("etcd+x://me:secret@a", "must look like"),
     ],
 )

@@ -77,7 +77,7 @@ def block_event_loop(seconds: float) -> None:
 async def test_too_long_ttl_is_rejected_with_the_server_maximum(harness: ZooKeeperHarness) -> None:
     locks, network = await harness.new_proxied_client()
     for ttl in (1e12, 30.001, 60):
-        with pytest.raises(NotAllowedError, match="ttl must be at most 30 s") as error:
+        with pytest.raises(NotAllowedError, match="'ttl' must be at most 30 s") as error:
             await acquire_and_release(locks, ttl=ttl)
         assert error.value.name == "a"
     await acquire_and_release(locks, ttl=30)
