@@ -13,7 +13,7 @@ from .connection import EtcdGateway
 
 _EXAMPLE_URL: Final = "etcd://user:password@a:2379,b:2379,c:2379"
 _TLS_OPTIONS: Final = ("cacert", "cert", "key")  # Named after the options of etcdctl.
-_UNSUPPORTED_REASON: Final = "use Redis or PostgreSQL instead of etcd"
+_UNSUPPORTED_REASON: Final = "it is not implemented for etcd; use Redis or PostgreSQL"
 
 
 class EtcdFactory(BackendFactory):

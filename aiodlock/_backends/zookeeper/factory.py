@@ -15,7 +15,7 @@ _EXAMPLE_URL: Final = "zookeeper://user:password@a:2181,b:2181,c:2181/path"
 # The paths that ZooKeeper's `PathUtils.validatePath` accepts.
 _PATH_PATTERN: Final = re.compile(r"(/(?!\.\.?(/|$))[ -.0-~\xa0-\ud7ff\uf900-\uffef]+)*")
 _EPHEMERAL_REASON: Final = "a ZooKeeper lock cannot outlive its process; use Redis or PostgreSQL"
-_UNSUPPORTED_REASON: Final = "use Redis or PostgreSQL instead of ZooKeeper"
+_UNSUPPORTED_REASON: Final = "it is not implemented for ZooKeeper; use Redis or PostgreSQL"
 
 
 class ZooKeeperFactory(BackendFactory):
