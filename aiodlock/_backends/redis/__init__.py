@@ -1,6 +1,9 @@
 """The Redis and Valkey backend.
 
-`backend` implements the backend interface, `commands` encodes calls to the scripts in `lua/`,
-`connection.executor` chooses a connection for each call, and `connection.multiplexer` shares one
-connection among many callers.
+The main modules are:
+
+- `backend`, which implements the backend interface.
+- `commands`, which encodes calls to the Lua scripts in `lua/`.
+- `connection.executor`, which chooses a connection for each call.
+- `connection.multiplexer`, which lets many callers share one connection.
 """

@@ -1,4 +1,4 @@
-"""The backend interface for a single Redis server, a Sentinel primary or a cluster."""
+"""The backend for a single Redis server, a Sentinel-managed primary or a Redis Cluster."""
 
 from __future__ import annotations
 
@@ -50,10 +50,12 @@ from .keys import build_channel, build_keys
 
 _log = logging.getLogger("aiodlock")
 
-# A script blocks the server for all other clients. This many leases take about 0.5 ms.
+# The maximum number of leases to extend in one script call. A script blocks the server for all
+# other clients, and extending 100 leases takes about 0.5 ms.
 _MAX_EXTEND_BATCH: Final = 100
-# The number of failed releases to remember, enough for an outage of about a minute. Their waiters
-# may still be queued and receive a hand-off.
+# The maximum number of failed releases to remember, which is enough for an outage of about a
+# minute. After a failed release, the acquisition may still be in the server's queue. If the server
+# later hands the lock to that acquisition, the client must release the lock again.
 _MAX_UNCONFIRMED_RELEASES: Final = 1000
 
 
@@ -63,11 +65,15 @@ class RedisBackend(
     SupportsHandOver[AcquisitionState],
     SupportsResults[AcquisitionState],
 ):
-    """Uses one connection to each primary for requests, and one for notifications.
+    """Stores locks on a Redis server or a Redis Cluster.
+
+    The backend uses one connection to each primary for requests, and one more connection for
+    Pub/Sub notifications.
 
     Args:
-        router_factory: Creates the router from a callback for lost connections.
-        server: The server to use for listing and diagnostics.
+        router_factory: A function that creates the connection router. Its argument is a callback
+            that the router calls when a connection is lost.
+        server: The server to query when listing locks and running diagnostics.
     """
 
     def __init__(
@@ -88,9 +94,12 @@ class RedisBackend(
         self._servers = [server]
         self._prefix = prefix
         self._request_timeout = request_timeout
-        self._waiters: dict[str, Waiter] = {}  # One entry per acquiring task.
+        # The tasks that are currently acquiring a lock, by owner token.
+        self._waiters: dict[str, Waiter] = {}
         self._subscribed_tokens: set[str] = set()
-        self._notified_tokens: set[str] = set()  # Woken waiters that have not been refused since.
+        # The owner tokens of waiters that were notified and have not had a failed attempt since
+        # then.
+        self._notified_tokens: set[str] = set()
         self._unconfirmed_releases: dict[str, Acquisition[AcquisitionState]] = {}
         self._background = BackgroundTasks()
         self._router = router_factory(self._on_connection_lost)
@@ -138,18 +147,22 @@ class RedisBackend(
         was_notified = token in self._notified_tokens
         deadline = clock.now() + timeout
         reply = await self._executor.execute(call, timeout)
-        # One call removes a limited number of expired waiters, so each repetition makes progress.
+        # The script removes only a limited number of expired waiters per call. Repeat the call
+        # until the cleanup is complete or the time is up.
         while reply[0] == 0 and reply[2] == CLEANUP_INCOMPLETE and clock.now() < deadline:
             reply = await self._executor.execute(call, deadline - clock.now())
         result = call.parse_reply(reply)
         if reply[0] == 0:
             if was_notified:
                 self._notified_tokens.discard(token)
-            # A refused non-blocking attempt stores nothing, unless a copy of it is still in flight.
+            # A failed non-blocking attempt leaves nothing on the server. A release is needed only
+            # if a duplicate of the request is still in flight, because that could still acquire the
+            # lock.
             if waiter_ttl_ms == 0:
                 acquisition.needs_release = bool(acquisition.get_state().pending_connection_ids)
         elif reply[3] and token in self._waiters and token not in self._notified_tokens:
-            # The lock had already been handed off to this waiter, but no notification arrived.
+            # The lock had already been handed off to this waiter, but no notification arrived. The
+            # Pub/Sub connection may be broken.
             self._subscriber.check_health()
         return result
 
@@ -199,13 +212,17 @@ class RedisBackend(
                 False, NOT_A_LOCK, self._context.get_state(acquisition).release_count > 1
             )
         except TransientError:
-            # Release again if a hand-off arrives later, except where that would cut a cooldown
-            # short. An acquisition that was never sent cannot receive a hand-off.
+            # The acquisition may still be in the server's queue. Remember it, so that the release
+            # can be repeated if the server hands it the lock later. Skip this if there is a
+            # cooldown, which a second release could end early, or if no acquire request was ever
+            # sent.
             if cooldown_until is None and acquisition.was_sent:
                 self._track_unconfirmed_release(acquisition)
             raise
         self._unconfirmed_releases.pop(acquisition.token, None)
-        # Release the ticket second, when a delayed hand-over request can no longer create it.
+        # An unanswered hand-over request may have replaced the lease with a ticket, so release the
+        # ticket too. Do this after releasing the lease, because a delayed hand-over request can
+        # then no longer create the ticket.
         if acquisition.handed_over is not None:
             await self.release(
                 acquisition.handed_over, timeout=timeout, cooldown_until=cooldown_until, retry=retry
@@ -246,7 +263,8 @@ class RedisBackend(
         self, lease: LeaseRef[AcquisitionState], call: ScriptCall, timeout: float
     ) -> NotOwned | None:
         state = self._context.get_state(lease.acquisition)
-        # Without a reply, a later release may find that this request already ended the lease.
+        # Count this request as a release until its reply arrives. If the reply is lost, a later
+        # release can then tell that this request may already have ended the lease.
         state.release_count += 1
         try:
             is_owned, current_value = await self._executor.execute(call, timeout, retry=True)
@@ -254,7 +272,9 @@ class RedisBackend(
             return NotOwned(NOT_A_LOCK)
         state.release_count -= 1
         lease.acquisition.handed_over = None
-        # A delayed acquire request must find a tombstone.
+        # An earlier acquire request is still unanswered, and could acquire the lock again if it
+        # arrives late. Send a release, which leaves a marker (a tombstone) that rejects that
+        # request.
         if is_owned and state.pending_connection_ids:
             with suppress(TransientError):
                 await self.release(lease.acquisition, timeout=timeout)
@@ -285,9 +305,10 @@ class RedisBackend(
         return await scan_names(self._servers, self._prefix, pattern, limit=limit, timeout=timeout)
 
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
-        """Check the server, for at most 15 s plus one request timeout.
+        """Run the diagnostic checks, which take at most 15 s plus one request timeout.
 
-        Ignores `timeout`, so that a slow server yields partial results instead of an error.
+        The `timeout` argument is ignored, so that a slow server produces partial results instead of
+        an error.
         """
         from .diagnostics.runner import diagnose
 
@@ -296,12 +317,13 @@ class RedisBackend(
         )
 
     async def aclose(self) -> None:
-        await self._subscriber.aclose()  # First, because a message can start a background task.
+        # Close the subscriber first, because an incoming message can start a new background task.
+        await self._subscriber.aclose()
         await self._background.drain()
         await self._router.aclose()
 
     def _track_unconfirmed_release(self, acquisition: Acquisition[AcquisitionState]) -> None:
-        """Remember a failed release, so that it can be repeated if a hand-off arrives later."""
+        """Remember a failed release, to repeat it if the acquisition is handed the lock later."""
         self._unconfirmed_releases[acquisition.token] = acquisition
         if len(self._unconfirmed_releases) > _MAX_UNCONFIRMED_RELEASES:
             del self._unconfirmed_releases[next(iter(self._unconfirmed_releases))]
@@ -316,15 +338,21 @@ class RedisBackend(
             self._wake_waiter(tokens.parse_owner_token(current_value))
 
     def _on_holder_seen(self, current_value: str | None) -> None:
-        """Wake the holder that a reply names, if it is one of our waiters.
+        """Wake the waiter that a reply names as the lock's holder, if it belongs to this client.
 
-        This does not count as a notification, so a missing message is still detected.
+        The waiter is not marked as notified. This lets `acquire` notice that the Pub/Sub
+        notification never arrived, and check the subscription.
         """
         if waiter := self._waiters.get(tokens.parse_owner_token(current_value or "")):
             waiter.wake()
 
     def _wake_waiter(self, token: str) -> None:
-        """Make a waiter poll. Any client may publish `token`, so it never proves a grant."""
+        """Wake the waiter with owner token `token`, so that it polls the server.
+
+        A notification does not prove that the waiter holds the lock, because any client can publish
+        one. If the token belongs to an acquisition whose release failed, repeat the release
+        instead.
+        """
         if waiter := self._waiters.get(token):
             self._notified_tokens.add(token)
             waiter.wake()
@@ -340,9 +368,10 @@ class RedisBackend(
             self._wake_waiter(token)
 
     def _on_connection_lost(self) -> None:
-        """Resubscribe, because the next connection may reach a different server.
+        """Resubscribe and wake all waiters, because the next connection may reach another server.
 
-        A cluster does not need this, because its nodes forward messages to each other.
+        On a cluster, the subscription is kept, because cluster nodes forward Pub/Sub messages to
+        each other.
         """
         if self._subscriber.is_current and self._router.has_one_primary:
             self._background.start(self._subscriber.resubscribe(), "resubscribing")
@@ -350,10 +379,12 @@ class RedisBackend(
 
     def _on_subscribed(self) -> None:
         self._has_warned = False
-        self._wake_all_waiters()  # Messages published before the subscription are lost.
+        # Notifications published before the subscription started are lost, so make every waiter
+        # poll.
+        self._wake_all_waiters()
 
     def _warn_about_polling(self, cause: str) -> None:
-        """Log one warning per outage, whether subscribing or publishing failed."""
+        """Warn that notifications are unavailable, at most once until the next subscription."""
         if not self._has_warned:
             self._has_warned = True
             _log.warning("Notifications are unavailable, falling back to polling: %s", cause)

@@ -21,7 +21,11 @@ _RELEASED_ERROR: Final = TransientError("the lease was already released")
 
 
 class ExtendCall(ScriptCall):
-    """Extends a batch of leases. Each resend omits leases that were answered or released."""
+    """A script call that extends several leases at once.
+
+    If the call is sent again, it leaves out the leases that already have a result or have been
+    released.
+    """
 
     script = EXTEND
 
@@ -30,9 +34,13 @@ class ExtendCall(ScriptCall):
         self.name, self.key = leases[0].acquisition.name, self._states[0].keys.lock
         self._leases = leases
         self._ttl_ms = ttl_ms
-        self._sent_indexes: dict[int, list[int]] = {}  # By connection.
+        # The indexes of the leases that were sent on each connection, by connection ID.
+        self._sent_indexes: dict[int, list[int]] = {}
         self.results: dict[int, tuple[int, Any]] = {}
-        """By lease index: `(1, remaining ms)` if extended, or `(0, the key's current value)`."""
+        """The result for each lease, by index.
+
+        A result is `(1, remaining ms)` if the lease was extended, or else `(0, lock value)`.
+        """
 
     @property
     def pending_indexes(self) -> list[int]:
@@ -58,8 +66,9 @@ class ExtendCall(ScriptCall):
             return
         for position, index in enumerate(self._sent_indexes[connection_id]):
             is_owned, result = reply[2 * position : 2 * position + 2]
-            # A proxy may route the whole call by its first key, so a lease that is reported as not
-            # owned must be checked again on its own.
+            # A proxy may send the whole batch to the server that has the first key, where the other
+            # keys do not exist. If a batch reports a lease as not held, record no result, so that
+            # the lease is checked again in a call of its own.
             if is_owned or len(self._leases) == 1:
                 self.results[index] = is_owned, result
 
@@ -92,11 +101,13 @@ class ExtendBatcher:
         except (LockError, TransientError) as failure:
             error = failure
         results: dict[int, tuple[int, Any] | LockError | TransientError] = {**call.results}
-        # An error about one key must not cause the other leases to be lost.
+        # A problem with one key must not cause the other leases to be lost, so retry each lease
+        # that has no result in a separate call.
         cause = None if error is None else error.__cause__
         if len(leases) > 1 and (error is None or isinstance(cause, ResponseError)):
             if isinstance(cause, ClusterCrossSlotError):
-                # The server is a cluster, but the client is not a cluster client.
+                # A plain Redis client is connected to a cluster node, which rejects calls with keys
+                # in different hash slots. Stop batching.
                 self.max_batch = 1
             indexes = call.pending_indexes
             pending_leases = [leases[index] for index in indexes]

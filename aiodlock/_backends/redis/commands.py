@@ -1,9 +1,10 @@
 """Encode calls to the Lua scripts, and validate and parse their replies.
 
-Covers exclusive locks, shared locks (read-write locks and semaphores), hand-over and cached
-results. The scripts in `lua/` document their arguments and replies.
+This module has the calls for exclusive locks, shared locks (read-write locks and semaphores), lease
+hand-over and cached results. Each script in `lua/` documents its arguments and replies.
 
-A call can be sent more than once, as a retry or as a hedged request. Each of these is a "copy".
+A call can be sent more than once: as a retry, or on a second connection while the first is
+unresponsive (a hedged request). Each request that is sent for a call is called a "copy" of it.
 """
 
 from __future__ import annotations
@@ -46,11 +47,13 @@ SHARED_ACQUIRE: Final = LuaScript("shared_acquire")
 SHARED_RELEASE: Final = LuaScript("shared_release")
 SHARED_DISCARD: Final = LuaScript("shared_discard")
 
-# A refusal has this value in place of the remaining TTL if the script reached its work limit, for
-# example while removing expired waiters. The call must then be repeated.
+# An acquire script returns this value in place of the remaining TTL if it stopped early to avoid
+# blocking the server, for example because there were many expired waiters to remove. The client
+# must then repeat the call.
 CLEANUP_INCOMPLETE: Final = -2
 
-# An acquire or release sends the key count, four keys and four arguments. Shared locks add one key.
+# An acquire or release request contains the number of keys, four keys and four arguments. A request
+# for a shared lock has one more key.
 _BASE_ARG_COUNT: Final = 1 + 4 + 4
 _REFUSAL_TYPES: Final = (int, bytes, int, int, int)
 _PACKED_FLAGS: Final = {False: pack_bulk("0"), True: pack_bulk("1")}
@@ -61,10 +64,11 @@ class AcquisitionState:
     """The state of an acquisition on one server.
 
     Attributes:
-        packed_args: The encoded keys and owner token that its calls start with.
-        pending_connection_ids: The connections with an unanswered acquire request. Such a request
-            can still arrive after a release that was sent on another connection.
-        release_count: The number of release requests sent.
+        packed_args: The lock's keys and the owner token, in RESP encoding. Acquire and release
+            requests start with these arguments.
+        pending_connection_ids: The IDs of the connections that have an unanswered acquire request.
+            Such a request can reach the server after a release that was sent on another connection.
+        release_count: The number of release requests sent so far.
     """
 
     release_count = 0
@@ -83,9 +87,11 @@ class ClientContext:
     """The key prefix, encoded arguments and callbacks that all of a client's calls share.
 
     Args:
-        on_holder_seen: Called with the lock value when an acquire is refused.
-        on_release: Called after a release with a status and the holder's lock value or owner token.
-            The status is 0 if another owner already held the lock, and nonzero after a hand-off.
+        on_holder_seen: Called with the value of the lock key when an attempt to acquire the lock is
+            refused.
+        on_release: Called when the reply to a release names a holder. The first argument is 0 if
+            that holder already had the lock, and nonzero if the release handed the lock to it. The
+            second argument is the holder's lock value or owner token.
     """
 
     def __init__(
@@ -119,8 +125,10 @@ class ClientContext:
 class AcquireCall(ScriptCall):
     """Acquires a lock or joins its queue.
 
-    The call is idempotent, but a delayed copy could acquire the lock after the release. The
-    connection of each unanswered copy is recorded, so that the release can leave a tombstone.
+    The call is safe to repeat. However, a request that is delayed in the network could acquire the
+    lock after the caller has released it. The call therefore records which connections have an
+    unanswered request. The release uses this to leave a marker (a tombstone) that makes the server
+    reject the late request.
     """
 
     acquires_lock = True
@@ -138,8 +146,8 @@ class AcquireCall(ScriptCall):
         self._packed_args = (
             state.packed_args + _pack_ttls(ttl_ms, waiter_ttl_ms) + context.packed_channel_prefix
         )
-        # A waiter's requests stay on one connection to keep their order. Its next poll is the
-        # retry.
+        # Never duplicate a waiter's request on a second connection, because its requests must reach
+        # the server in order. If a request is lost, the waiter's next poll serves as the retry.
         self.can_hedge = waiter_ttl_ms == 0
         self.sent_at = 0.0
         self._ttl_ms = ttl_ms
@@ -148,7 +156,8 @@ class AcquireCall(ScriptCall):
 
     def encode_args(self, connection_id: int) -> tuple[int, bytes]:
         count = _BASE_ARG_COUNT + self._acquisition.is_shared
-        # On a quorum, the writer can downgrade before this call is sent to a slow node.
+        # With Redlock, the write lock may be downgraded before this request has been sent to a slow
+        # node. The request must then ask for a read lock.
         if self._acquisition.is_downgraded:
             return count + 1, self._packed_args + READ_FLAG
         return count, self._packed_args
@@ -164,7 +173,8 @@ class AcquireCall(ScriptCall):
     def on_sent(self, connection_id: int) -> None:
         self._state.pending_connection_ids.append(connection_id)
         self._acquisition.was_sent = self._acquisition.needs_release = True
-        # Measure the lease from the first copy, which may be the one that acquired the lock.
+        # Measure the lease's TTL from the first time that the request was sent. Even if there are
+        # retries, the first request may be the one that acquired the lock.
         if not self.sent_at:
             self.sent_at = clock.now()
 
@@ -185,7 +195,11 @@ class AcquireCall(ScriptCall):
 
 
 class ReleaseCall(ScriptCall):
-    """Releases a lock. Leaves a tombstone if an acquire may still arrive on another connection."""
+    """Releases a lock.
+
+    If an acquire request is still unanswered on another connection, the call also leaves a marker
+    (a tombstone) that makes the server reject that request.
+    """
 
     script = RELEASE
 
@@ -214,7 +228,9 @@ class ReleaseCall(ScriptCall):
         return SimpleScriptCall(DISCARD, self.name, [self.key], self.acquisition.token)
 
     def is_conclusive(self, reply: Any) -> bool:
-        return bool(reply[0] == 1)  # Any other status may mean that an earlier copy released it.
+        # Only status 1 (released) is certain. Any other status may just mean that the original
+        # request, which is still unanswered, has already released the lock.
+        return bool(reply[0] == 1)
 
     def on_sent(self, connection_id: int) -> None:
         self._state.release_count += 1
@@ -229,7 +245,7 @@ class ReleaseCall(ScriptCall):
 
 
 class SharedReleaseCall(ReleaseCall):
-    """Releases a shared lock, which can admit several waiters at once."""
+    """Releases a shared lock. The release can grant the lock to several waiters at once."""
 
     script = SHARED_RELEASE
 
@@ -243,14 +259,19 @@ class SharedReleaseCall(ReleaseCall):
         notify_admitted(self._context, reply)
 
     def parse_reply(self, reply: list[Any]) -> Released:
-        """Parse the reply. Other holders are not reported, since they do not imply a lost lease."""
+        """Return whether the caller's lease was released.
+
+        The result never names another holder. A shared lock can have many holders, so another
+        holder is not a sign that the lease was lost.
+        """
         return Released(reply[0] == 1, None, self._state.release_count > 1)
 
 
 class ReleaseWithCooldownCall(ReleaseCall):
     """Releases a lock but keeps it unavailable until `cooldown_until` on the local clock.
 
-    Each copy carries the time remaining when it is sent. The first copy to arrive takes effect.
+    The remaining cooldown is computed again each time the request is sent. Only the first request
+    that reaches the server takes effect.
     """
 
     script = RELEASE_WITH_COOLDOWN
@@ -287,7 +308,10 @@ class ReleaseWithCooldownCall(ReleaseCall):
 def select_release_call(
     *, is_shared: bool, cooldown_until: float | None
 ) -> Callable[..., ReleaseCall]:
-    """Return the constructor of the release call to use. A cooldown that has ended is ignored."""
+    """Return the constructor for the right kind of release call.
+
+    If `cooldown_until` is already in the past, the lock is released without a cooldown.
+    """
     if is_shared:
         return SharedReleaseCall
     if cooldown_until is None or cooldown_until <= clock.now():
@@ -296,12 +320,12 @@ def select_release_call(
 
 
 def is_admission_reply(reply: list[Any]) -> bool:
-    """Return whether `reply` is 0 or 1, followed by the owner tokens of the waiters to wake."""
+    """Return whether `reply` is valid for `shared_release.lua`: 0 or 1, then owner tokens."""
     return bool(reply) and reply[0] in (0, 1) and all(type(value) is bytes for value in reply[1:])
 
 
 def notify_admitted(context: ClientContext, reply: Any) -> None:
-    """Wake this client's waiters that `reply` lists as admitted."""
+    """Wake each waiter of this client whose owner token is listed in `reply`."""
     if isinstance(reply, list):
         for value in reply[1:]:
             context.on_release(1, decode_text(value))
@@ -320,16 +344,16 @@ class ConfirmCall(SimpleScriptCall):
         super().__init__(CONFIRM, acquisition.name, [keys.lock, keys.fence], *args)
 
 
-# Cached because the same lock is often acquired repeatedly.
+# The result is cached because applications often acquire the same lock repeatedly.
 @functools.lru_cache(maxsize=1024)
 def _pack_keys(prefix: str, name: str, is_shared: bool) -> tuple[LockKeys, bytes]:
-    """Return the lock's keys, and their encoding preceded by the key count."""
+    """Return the lock's keys, and the RESP encoding of the key count followed by the keys."""
     keys = build_keys(prefix, name)
     script_keys = (*keys, keys.grants) if is_shared else keys
     return keys, pack_args(str(len(script_keys)), *script_keys)
 
 
-# Cached because a process uses few distinct TTLs.
+# The result is cached because a process typically uses only a few different TTLs.
 @functools.lru_cache(maxsize=64)
 def _pack_ttls(ttl_ms: int, waiter_ttl_ms: int) -> bytes:
     return pack_args(str(ttl_ms), str(waiter_ttl_ms))
@@ -338,7 +362,7 @@ def _pack_ttls(ttl_ms: int, waiter_ttl_ms: int) -> bytes:
 SHARED_EXTEND: Final = LuaScript("shared_extend")
 SHARED_CONFIRM: Final = LuaScript("shared_confirm")
 
-# The key count, five keys and four arguments.
+# A downgrade request contains the number of keys, five keys and four arguments.
 _DOWNGRADE_ARG_COUNT: Final = 1 + 5 + 4
 
 
@@ -371,7 +395,11 @@ class _SharedHolderCall(SimpleScriptCall):
 
 
 class SharedExtendCall(_SharedHolderCall):
-    """Extends a lease on a shared lock. Not batched, since these are rarely due together."""
+    """Extends a lease on a shared lock.
+
+    These calls are not batched, because several shared leases rarely need to be extended at the
+    same time.
+    """
 
     def __init__(
         self, acquisition: Acquisition[AcquisitionState], value: str, *, ttl_ms: int
@@ -382,12 +410,16 @@ class SharedExtendCall(_SharedHolderCall):
         super().__init__(SHARED_EXTEND, acquisition.name, [keys.lock, keys.grants], *args)
 
     def parse_reply(self, reply: list[Any]) -> tuple[int, Any]:
-        """Return `(1, remaining ms)` or `(0, None)`. Other holders are not reported."""
+        """Return `(1, remaining ms)` if the lease was extended, or else `(0, None)`."""
         return reply[0], reply[1] if reply[0] else None
 
 
 class SharedConfirmCall(_SharedHolderCall):
-    """Like `ConfirmCall`, for a shared lock. Also marks a downgraded writer as a reader."""
+    """Confirms and extends a lease on a shared lock on one quorum node.
+
+    Like `ConfirmCall`, this stores the quorum's fencing token. If the lease was downgraded, it also
+    marks the holder as a reader.
+    """
 
     can_hedge = False
 
@@ -417,7 +449,7 @@ class _ExtraArgAcquireCall(AcquireCall):
 
 
 class AdoptCall(_ExtraArgAcquireCall):
-    """Acquires a lock only if it was handed over with this ticket."""
+    """Takes over a lease that its previous holder handed over, using the hand-over ticket."""
 
     _acquisition: TicketAcquisition[AcquisitionState]
 
@@ -433,7 +465,7 @@ class AdoptCall(_ExtraArgAcquireCall):
         self._packed_args += pack_bulk(acquisition.ticket.value)
 
     def parse_reply(self, reply: list[Any]) -> Granted | Refused:
-        """Parse the reply. A refusal is permanent, so it raises `LeaseLostError`."""
+        """Return the granted lease, or raise `LeaseLostError` if the ticket is no longer valid."""
         if reply[0] != 0:
             return super().parse_reply(reply)
         ticket = self._acquisition.ticket
@@ -447,7 +479,7 @@ class AdoptCall(_ExtraArgAcquireCall):
 
 
 class RunOnceCall(_ExtraArgAcquireCall):
-    """Acquires a lock unless a result is cached."""
+    """Returns the cached result of a `once()` call, or acquires the lock if there is none."""
 
     def __init__(
         self,
@@ -481,7 +513,7 @@ ACQUIRE_CALLS: Final[dict[type[Acquisition], Callable[..., AcquireCall]]] = {
 
 
 def build_hand_over_call(lease: LeaseRef[AcquisitionState], ticket: str, ttl_ms: int) -> ScriptCall:
-    """Build the call that replaces a lease with a ticket."""
+    """Build the call that replaces a lease with a ticket, which another process can adopt."""
     name, keys = lease.acquisition.name, lease.acquisition.get_state().keys
     return SimpleScriptCall(HAND_OVER, name, [keys.lock], lease.value, ticket, str(ttl_ms))
 

@@ -1,4 +1,4 @@
-"""Differences between the supported versions of redis-py, and the internals we rely on."""
+"""Handle differences between redis-py versions, and check the internals that aiodlock uses."""
 
 from __future__ import annotations
 
@@ -11,15 +11,17 @@ from redis.asyncio import Redis, RedisCluster
 
 _CLIENT_PARAMETERS: Final = inspect.signature(Redis).parameters
 
-# Client options that disable CLIENT SETINFO, which saves a request when connecting.
+# These client options stop redis-py from sending CLIENT SETINFO, which saves a request on each new
+# connection.
 NO_DRIVER_INFO_OPTIONS: Final[dict[str, Any]] = (
     {"driver_info": None}
     if "driver_info" in _CLIENT_PARAMETERS
     else {"lib_name": None, "lib_version": None}  # Before redis-py 7.2.
 )
 
-# Undocumented names, which a minor release could remove. `Connection._writer` is not listed because
-# connection/transport.py falls back to redis-py's public methods without it.
+# aiodlock depends on these undocumented parts of redis-py, which a minor release could remove.
+# `Connection._writer` is not listed because it is optional: if it is missing,
+# connection/transport.py uses redis-py's public methods instead.
 INTERNALS: Final = (
     "redis.asyncio:ConnectionPool.get_available_connection",
     "redis.asyncio:ConnectionPool.ensure_connection",
@@ -36,10 +38,11 @@ CLUSTER_INTERNALS: Final = (
 
 
 def check_internals(names: tuple[str, ...] = INTERNALS, oldest: str = "5.3") -> None:
-    """Check that the installed redis-py has every internal in `names`.
+    """Check that the installed redis-py has every undocumented attribute listed in `names`.
 
     Raises:
-        RuntimeError: An internal is missing. The message recommends `oldest` or a later version.
+        RuntimeError: An attribute is missing. The error message recommends installing redis-py
+            version `oldest` or later.
     """
     for name in names:
         try:
@@ -56,7 +59,7 @@ def check_cluster_support() -> None:
     """Check that the installed redis-py supports locks on a cluster.
 
     Raises:
-        RuntimeError: redis-py is too old, or lacks an internal that we rely on.
+        RuntimeError: redis-py is too old, or lacks an undocumented attribute that aiodlock uses.
     """
     # Before 8.0, there is no way to tell redis-py which node has failed.
     if int(redis.__version__.split(".")[0]) < 8:
@@ -70,8 +73,9 @@ def check_cluster_support() -> None:
 def check_resp3_support(client: Redis | RedisCluster) -> None:
     """Check that `client` can distinguish RESP3 push messages from replies.
 
-    Another user can cause pushes to the client with CLIENT TRACKING. Validating the shape of each
-    reply would not be enough: after a push, every request would get the previous request's reply.
+    Another Redis user can send push messages to this client with CLIENT TRACKING. If redis-py
+    mistook a push message for a reply, every later request would get the reply to the request
+    before it. Checking the format of each reply would not be enough to detect that.
 
     Raises:
         ValueError: The client uses RESP3, and redis-py is older than 6.2.

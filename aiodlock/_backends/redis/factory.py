@@ -30,7 +30,8 @@ from .inspection import RedisServer
 from .quorum.backend import QuorumBackend
 
 _URL_FORMATS: Final = "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... or unix://PATH"
-# redis-py options that must be objects. A string from a URL would only fail later, inside redis-py.
+# Matches the redis-py options whose values must be Python objects. A URL can only supply strings,
+# so reject these options now instead of letting redis-py fail later.
 _OBJECT_OPTION_PATTERN: Final = re.compile(
     r"[?&](credential_provider|retry|redis_connect_func|event_dispatcher|\w+_class"
     r"|maint_\w+|maintenance_\w+|driver_info|himport_registry|socket_keepalive_options)="
@@ -46,8 +47,10 @@ class RedisFactory(BackendFactory):
     """Creates backends for a single server, a Sentinel-managed primary or a cluster.
 
     Args:
-        redis: The redis-py client. The factory closes it only if `client_factory` is given.
-        client_factory: Creates a replacement client after a close or a fork.
+        redis: The redis-py client. The factory closes this client only if `client_factory` is
+            given.
+        client_factory: A function that creates a new redis-py client. It is called after the old
+            client is closed, and after the process forks.
         url: The URL that the client was created from.
 
     Raises:
@@ -83,14 +86,14 @@ class RedisFactory(BackendFactory):
 
     @property
     def server(self) -> RedisServer:
-        """The current client, with its address and URL."""
+        """The redis-py client that is currently in use, together with its address and URL."""
         label = self.address if self._url is None else redact_redis_url(self._url)
         return RedisServer(label, self.redis, self._url)
 
     async def detect_cluster(self, *, timeout: float) -> RedisFactory | None:
-        """Return a factory for the whole cluster if the URL is a cluster node, or else None.
+        """Return a factory for the whole cluster if the URL points to a cluster node, else None.
 
-        Sends one command on a temporary connection.
+        To find out, this method sends one command to the server on a temporary connection.
 
         Raises:
             ServerUnreachable, NotAllowedError: The server did not respond, or denied the login.
@@ -98,7 +101,7 @@ class RedisFactory(BackendFactory):
         """
         if self._url is None:
             return None
-        # Options in the URL take precedence over these.
+        # If the URL also sets these timeouts, redis-py uses the values from the URL.
         options: dict[str, Any] = {"socket_timeout": timeout, "socket_connect_timeout": timeout}
         async with Redis.from_url(self._url, **options) as redis:
             if not await _is_cluster_node(redis):
@@ -121,13 +124,16 @@ class RedisFactory(BackendFactory):
     def get_router_factory(
         self, *, request_timeout: float
     ) -> Callable[[Callable[[], None]], ConnectionRouter]:
-        """Return a function that creates the router from a callback for lost connections."""
+        """Return a function that creates the connection router.
+
+        The function takes a callback, which the router calls when a connection is lost.
+        """
         if self._is_inherited:
             self.redis, self._is_inherited = copy_with_new_pool(self.redis), False
         return make_router_factory(self.redis, request_timeout=request_timeout)
 
     def reset(self) -> None:
-        # A client that the user supplied is never replaced here.
+        # Replace the redis-py client only if this factory created it, not if the user supplied it.
         if self._client_factory is not None:
             self.redis = self._client_factory()
 
@@ -188,19 +194,23 @@ class QuorumFactory(BackendFactory):
         return [factory.after_fork() for factory in self._node_factories]
 
     async def aclose(self) -> None:
-        async with AsyncExitStack() as stack:  # Closes every node, even if one of them fails.
+        # The exit stack closes the client of every node, even if closing one of them fails.
+        async with AsyncExitStack() as stack:
             for factory in self._node_factories:
                 stack.push_async_callback(factory.aclose)
 
 
 def from_url(url: str) -> RedisFactory:
-    """Return a factory that owns its client."""
+    """Return a factory that creates its own redis-py client from `url`, and later closes it."""
     client_factory = functools.partial(create_client, url)
     return RedisFactory(client_factory(), client_factory=client_factory, url=url)
 
 
 def validate_quorum_nodes(nodes: object) -> list[RedisFactory]:
-    """Validate the nodes of a quorum and return their factories. Warns if their number is even."""
+    """Validate the nodes of a quorum, and return a factory for each node.
+
+    Issue a warning if the number of nodes is even.
+    """
     usage = "A quorum requires at least 3 independent servers"
     if isinstance(nodes, str | bytes | Redis | RedisCluster) or not isinstance(nodes, Sequence):
         raise TypeError(f"{usage} as a list of clients or URLs, got {type(nodes).__qualname__}")
@@ -240,8 +250,8 @@ def create_server_client(url: str) -> Redis:
     """Return a new redis-py client for the server at `url`.
 
     Raises:
-        ValueError: The URL is invalid or has an option that redis-py does not support. The original
-            error is omitted, because it could contain part of the password.
+        ValueError: The URL is invalid, or has an option that redis-py does not support. The error
+            from redis-py is not included, because it could contain part of the password.
         RuntimeError: The installed redis-py is not supported.
     """
     check_internals()
@@ -262,7 +272,8 @@ def create_server_client(url: str) -> Redis:
 
 
 def _validate_scheme(url: str) -> None:
-    # Only text before "://" is a scheme. In "user:password@host" it would be a credential.
+    # Require "://" after the scheme. Otherwise, the user name in "user:password@host" would be
+    # taken for a scheme and shown in the error message.
     scheme_match = re.match(r"([A-Za-z][A-Za-z0-9+.-]*)://", url)
     if scheme_match and scheme_match[1].lower() not in ("redis", "rediss", "unix"):
         raise ValueError(
@@ -273,10 +284,13 @@ def _validate_scheme(url: str) -> None:
 
 
 def _validate_url_parts(url: str) -> None:
-    """Reject URL parts that redis-py would ignore. They may be part of an unescaped password."""
+    """Raise `ValueError` if the URL has parts that redis-py would silently ignore.
+
+    Such parts often come from a password with special characters that were not percent-encoded.
+    """
     parts = urlsplit(url)
     if parts.scheme == "unix":
-        # A Unix socket URL has no host before its path.
+        # A Unix socket URL must not have a host before its path.
         is_well_formed = not parts.netloc.rpartition("@")[2]
     else:
         database = unquote(parts.path).replace("/", "")
@@ -309,7 +323,7 @@ def _create_memory_client(server_name: str) -> Redis:
 def validate_client(redis: object) -> Redis | RedisCluster:
     """Return `redis` if it can be used for locks, and otherwise raise an error."""
     if not isinstance(redis, Redis | RedisCluster) or isinstance(redis, Pipeline):
-        # Show only the type, because the value may be a URL with a password.
+        # Show only the type of the argument, because its value may be a URL with a password.
         raise TypeError(
             "LockClient requires a redis.asyncio.Redis or RedisCluster (use LockClient.from_url() "
             f"for a URL); got {type(redis).__module__}.{type(redis).__qualname__}"
@@ -331,7 +345,10 @@ def validate_client(redis: object) -> Redis | RedisCluster:
 def make_router_factory(
     redis: Redis | RedisCluster, *, request_timeout: float
 ) -> Callable[[Callable[[], None]], ConnectionRouter]:
-    """Return a function that creates the router from a callback for lost connections."""
+    """Return a function that creates the connection router.
+
+    The function takes a callback, which the router calls when a connection is lost.
+    """
     if isinstance(redis, RedisCluster):
         return functools.partial(ClusterRouter, redis, request_timeout=request_timeout)
     router_class: type[PrimaryRouter] = SentinelRouter if uses_sentinel(redis) else PrimaryRouter
@@ -371,7 +388,8 @@ async def _is_cluster_node(redis: Redis) -> bool:
     try:
         await redis.execute_command("CLUSTER", "SLOTS")  # type: ignore[no-untyped-call]
     except ResponseError:
-        # Not a cluster, or the command is denied. The next request reports any real problem.
+        # Either the server is not a cluster node, or the user may not run this command. Treat it as
+        # a single server. If that is wrong, the next request will report an error.
         return False
     except Exception as error:
         translated = translate_error(error, "a lock")

@@ -34,9 +34,12 @@ from .keys import LockKeys, build_keys, escape_glob, parse_lock_name
 
 INSPECT: Final = LuaScript("inspect")
 
-_SCAN_COUNT: Final = 1000  # Blocks the server for about 0.2 ms per call.
-_HEADER_LENGTH: Final = 6  # The number of reply items before the holders.
-# A waiter without an expiry entry counts as alive until a poll gives it one.
+# The COUNT argument for SCAN. With this value, each call blocks the server for about 0.2 ms.
+_SCAN_COUNT: Final = 1000
+# The number of items that come before the list of holders in the reply from `inspect.lua`.
+_HEADER_LENGTH: Final = 6
+# The TTL to report for a waiter whose expiry time is missing on the server. Such a waiter counts as
+# alive, because a later poll will give it a new expiry time.
 _DEFAULT_WAITER_TTL_S: Final = 6.0
 
 
@@ -47,7 +50,8 @@ class InspectCall(SimpleScriptCall):
         super().__init__(INSPECT, name, [*keys, keys.grants], str(int(include_waiters)))
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
-        # Check the key type field too, so that a refused acquire's reply is never accepted.
+        # The reply to a refused acquire request can look similar. Also check that the third item is
+        # a string (the key type), so that such a reply is never mistaken for this one.
         return len(reply) >= _HEADER_LENGTH and len(reply) % 3 == 0 and type(reply[2]) is bytes
 
     def parse_reply(self, reply: list[Any]) -> LockSnapshot:
@@ -118,8 +122,12 @@ def merge_snapshots(
 def _merge_holder_records(
     records: list[HolderRecord], majority: int, *, fencing: bool
 ) -> HolderRecord:
-    """Merge one holder's records. Its lease lasts until fewer than a majority of them remain."""
-    # A node that was just repaired may still have a fencing token from its own counter.
+    """Merge the records that different nodes have for the same holder.
+
+    The merged TTL is the time until the lease is left on fewer than a majority of the nodes.
+    """
+    # Use the most common fencing token. A node on which the lease was just restored may still have
+    # a token that it generated itself.
     fencing_token, node_count = Counter(record.fencing_token for record in records).most_common(1)[
         0
     ]
@@ -151,7 +159,7 @@ def describe_vote(vote: LockSnapshot | Exception) -> str:
 
 @dataclass(frozen=True, slots=True)
 class RedisServer:
-    """A server or cluster, for queries that do not go through the script executor.
+    """A Redis server or cluster, as needed for listing locks and running diagnostics.
 
     Attributes:
         label: The address to show in errors, without credentials.
@@ -167,7 +175,9 @@ class RedisServer:
 async def scan_names(
     servers: Sequence[RedisServer], prefix: str, pattern: str, *, limit: int, timeout: float
 ) -> NameListing:
-    """List the locks that match `pattern` on any of the servers. `timeout` applies per request.
+    """List the locks that match `pattern` on any of the servers.
+
+    `timeout` is the time limit in seconds for each request, not for the whole scan.
 
     Raises:
         TransientError: The server, or a majority of the servers, could not be scanned.
@@ -190,14 +200,18 @@ async def scan_names(
 
 
 def build_scan_pattern(prefix: str, pattern: str) -> str:
-    """Return a SCAN pattern for the key prefix and the literal start of `pattern`."""
+    """Return a SCAN pattern for all keys whose lock name could match `pattern`.
+
+    Only the part of `pattern` before its first wildcard is used, so the caller must filter the
+    results.
+    """
     key = build_keys(prefix, get_literal_prefix(pattern)).lock
     return escape_glob(key.removesuffix("}")) + "*"
 
 
 @dataclass(slots=True)
 class _NameScan:
-    """Collects matching names from several nodes until there are more than `limit`."""
+    """Collects matching lock names from several nodes, stopping once it has more than `limit`."""
 
     prefix: str
     pattern: str
@@ -206,7 +220,10 @@ class _NameScan:
     names: set[str] = field(default_factory=set)
 
     async def scan_server(self, server: RedisServer) -> dict[str, str]:
-        """Scan a server, or each primary of a cluster. Return each node's error, or ""."""
+        """Scan a server, or each primary of a cluster.
+
+        Return the error message for each node, which is an empty string if the scan succeeded.
+        """
         nodes: dict[str, Any] = {server.label: server.client}
         if isinstance(server.client, RedisCluster):
             try:
@@ -225,7 +242,7 @@ class _NameScan:
 
     async def _scan_node(self, node: Any) -> None:
         glob, cursor = build_scan_pattern(self.prefix, self.pattern), 0
-        # SCAN guarantees that the cursor returns to 0 after a full iteration.
+        # This loop always ends, because SCAN returns the cursor 0 once it has visited every key.
         while len(self.names) <= self.limit:
             command = ("SCAN", cursor, "MATCH", glob, "COUNT", _SCAN_COUNT)
             async with asyncio.timeout(self.timeout):
@@ -238,7 +255,7 @@ class _NameScan:
 
 
 def _describe_scan_error(error: Exception) -> str:
-    """Return the message of a transient error, and raise any other error."""
+    """Return the message of `error` if it is transient. Otherwise, raise it as a `LockError`."""
     translated = translate_error(error, "a lock")
     if isinstance(translated, TransientError):
         return str(translated)

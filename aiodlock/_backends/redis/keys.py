@@ -7,12 +7,16 @@ from typing import Final, NamedTuple
 
 from ..._core.validation import validate_name
 
-# A brace in a name would change the hash tag, and could spread a lock's keys over cluster slots.
+# Redis Cluster picks a key's hash slot from the text between braces. Escape any braces in a lock
+# name, because they could put the keys of one lock in different slots.
 _ESCAPES: Final = str.maketrans({"{": "%7B", "}": "%7D", "%": "%25"})
 
 
 class LockKeys(NamedTuple):
-    """The keys of one lock, which all share a hash slot. `lua/acquire.lua` describes them."""
+    """The Redis keys of one lock.
+
+    All of the keys are in the same cluster hash slot. See `lua/acquire.lua` for their contents.
+    """
 
     lock: str
     fence: str
@@ -37,22 +41,23 @@ def build_keys(prefix: str, name: str) -> LockKeys:
 
 
 def build_channel(prefix: str, client_id: str) -> str:
-    """Return the channel on which a client receives hand-off notifications."""
+    """Return the Pub/Sub channel that tells a client when one of its waiters gets a lock."""
     return f"{build_channel_prefix(prefix)}{client_id}"
 
 
 def build_channel_prefix(prefix: str) -> str:
-    """Return the common prefix of all clients' hand-off channels."""
+    """Return the prefix that the notification channels of all clients share."""
     return f"{prefix}inbox:"
 
 
 def parse_lock_name(key: str, prefix: str) -> str | None:
-    """Return the name of the lock whose lock key or queue key is `key`, or None."""
+    """Return the lock name for a lock key or a queue key, or None for any other key."""
     lock_key = key.removesuffix(":queue")
     escaped = lock_key.removeprefix(prefix)[1:-1]
     name = re.sub("%(7B|7D|25)", lambda escape: chr(int(escape[1], 16)), escaped)
     try:
-        # Check the round trip: no name maps to `{a}b}` or `{100%}`.
+        # Rebuild the key from the name and compare the two. This rejects keys such as `{a}b}` and
+        # `{100%}`, which aiodlock would never create.
         return name if build_keys(prefix, validate_name(name)).lock == lock_key else None
     except ValueError:
         return None

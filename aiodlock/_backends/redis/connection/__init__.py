@@ -1,1 +1,1 @@
-"""Redis connections, routing and script execution. Contains no lock logic."""
+"""Redis connections, request routing and script execution, without any lock logic."""

@@ -1,4 +1,4 @@
-"""Request routing for Redis Cluster, with one multiplexed connection per primary in use."""
+"""Route requests in a Redis Cluster, using one shared connection for each primary."""
 
 from __future__ import annotations
 
@@ -41,10 +41,14 @@ class ClusterNodeSource:
 
 
 class ClusterRouter:
-    """Routes requests by redis-py's slot map, and refreshes the map when it may be stale.
+    """Routes each request to the cluster node that serves the hash slot of its key.
 
-    Notifications use ordinary pub/sub on any node, so each client needs only one subscription.
-    Sharded pub/sub would need a channel and a subscription in the slot of every lock.
+    The router uses redis-py's map of slots to nodes, and refreshes the map when it may be out of
+    date.
+
+    Notifications use ordinary Pub/Sub, which works on any node, so each client needs only one
+    subscription. With sharded Pub/Sub, a client would need a separate channel and subscription for
+    the hash slot of every lock.
     """
 
     has_one_primary = False
@@ -55,16 +59,22 @@ class ClusterRouter:
         self._cluster = cluster
         self._on_lost = on_lost
         self._request_timeout = request_timeout
-        self._primaries: dict[str, PrimaryRouter] = {}  # At most one per node ever seen.
-        self._needs_refresh = True  # The slot map is not loaded yet, or may be stale.
+        # One router for each node that has been used, by node name. Entries are never removed.
+        self._primaries: dict[str, PrimaryRouter] = {}
+        # True if the slot map has not been loaded yet or may be out of date.
+        self._needs_refresh = True
         self._is_closed = False
-        self._last_failed_node: str | None = None  # A refresh queries this node last.
+        # The node that failed most recently. When the slot map is refreshed, this node is asked
+        # last.
+        self._last_failed_node: str | None = None
         self._refresh_task: asyncio.Task[Exception | None] | None = None
-        # The error of the last refresh, reported if the next refresh times out.
+        # The error from the last refresh of the slot map. It is included in the error message if
+        # the next refresh times out.
         self._last_error: Exception | None = None
 
     def get_multiplexer(self, key: str) -> Multiplexer | None:
-        # A stale map is safe to use: the node replies with MOVED, or the connection is lost.
+        # An outdated slot map is safe to use. If it points to the wrong node, either that node
+        # replies with a MOVED redirect or the connection fails.
         primary = self._primaries.get(self.get_node_name(key))
         return None if primary is None else primary.get_multiplexer(key)
 
@@ -107,14 +117,15 @@ class ClusterRouter:
         return ClusterNodeSource(node)
 
     def invalidate(self, key: str) -> None:
-        # A partitioned primary keeps its connections open but never learns of its replacement, so
-        # it cannot redirect clients.
+        # Refresh the slot map now instead of waiting for a redirect. A primary that is cut off from
+        # the rest of the cluster keeps its client connections open, but never learns that it was
+        # replaced and so never redirects them.
         self._mark_node_failed(self.get_node_name(key))
         if not self._is_closed:
             self._start_refresh()
 
     async def verify_primary(self, borrowed: BorrowedConnection) -> None:
-        """Do nothing: a replaced node responds with MOVED or CLUSTERDOWN."""
+        """Do nothing: a primary that was replaced replies with a MOVED or CLUSTERDOWN error."""
 
     async def get_pubsub_source(self, timeout: float) -> ConnectionSource:
         primaries = self._cluster.get_primaries()
@@ -167,7 +178,10 @@ class ClusterRouter:
         return self._refresh_task
 
     async def _refresh_slots(self, timeout: float) -> Exception | None:
-        """Refresh the slot map and return the error, if any. Concurrent callers share a refresh."""
+        """Refresh the slot map, and return the error if that fails.
+
+        If a refresh is already running, wait for it instead of starting another.
+        """
         refresh_task = self._start_refresh()
         await asyncio.wait((refresh_task,), timeout=timeout)
         if not refresh_task.done() or refresh_task.cancelled():
@@ -175,14 +189,18 @@ class ClusterRouter:
         return refresh_task.result()
 
     async def _fetch_slots(self) -> Exception | None:
-        """Load the slot map. Errors are returned, because the task may have no caller left."""
+        """Load the slot map from the cluster, and return the error if that fails.
+
+        The error is returned instead of raised, because every caller may have stopped waiting for
+        this task.
+        """
         try:
             async with asyncio.timeout(self._request_timeout):
                 await self._cluster.initialize()
                 await self._cluster.nodes_manager.initialize(
                     last_failed_node_name=self._last_failed_node
                 )
-        except Exception as error:  # Includes whatever a credential provider raises.
+        except Exception as error:  # A user's credential provider can raise any exception.
             self._last_error = error
             return _unwrap_error(error)
         self._needs_refresh, self._last_error = False, None
@@ -190,7 +208,10 @@ class ClusterRouter:
 
 
 def _unwrap_error(error: Exception) -> Exception:
-    """Return the authentication or permission error behind `error`, or else a `TransientError`."""
+    """Return the authentication or permission error that caused `error`, if there is one.
+
+    Otherwise, return a `TransientError` that wraps `error`.
+    """
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, AUTH_ERRORS):

@@ -1,7 +1,8 @@
-"""Script execution, with retries, cluster redirects and hedged requests.
+"""Run Lua scripts, handling retries, cluster redirects and unresponsive connections.
 
-A hedged request is a second copy of a call, sent over a separate connection when the multiplexed
-connection is unresponsive.
+Calls normally share one connection per server, which a `Multiplexer` manages. If that connection is
+unresponsive, a call can be sent again on a separate connection that is borrowed from the pool. This
+duplicate is called a hedged request.
 """
 
 from __future__ import annotations
@@ -38,11 +39,12 @@ from .protocol import (
 from .router import ConnectionRouter
 
 _RETRY_DELAY_S: Final = 0.05
-# Limits the queue for a borrowed connection. Further callers would time out before their turn.
+# The maximum number of calls that may wait to borrow a separate connection. They take turns, so any
+# further calls would time out before their turn came.
 _MAX_BORROWERS: Final = 100
 _SKIPPED_ERROR: Final = TransientError("the request is no longer needed")
-# Always sent with EVAL, to check that the user may run it. EVAL is needed whenever the server has
-# lost its script cache.
+# The permission check is always sent with EVAL, to verify that the user may run that command. Other
+# scripts normally use EVALSHA, but they need EVAL whenever the server has lost its script cache.
 _PROBE: Final = LuaScript("probe", use_eval=True)
 
 
@@ -54,13 +56,13 @@ class _PermissionProbeCall(SimpleScriptCall):
 
 
 class ScriptExecutor:
-    """Sends script calls over the multiplexer for their key.
+    """Sends each script call over the shared connection to the server that has its key.
 
-    Uses a borrowed connection instead if the multiplexer is unresponsive or a cluster node
-    redirects the call.
+    If the shared connection is unresponsive, or a cluster node redirects the call, the executor
+    borrows a separate connection from the pool instead.
 
     Args:
-        probe_once: Do not retry the permission check after a transient error.
+        probe_once: If true, the permission check is not retried after a transient error.
     """
 
     def __init__(
@@ -128,8 +130,10 @@ class ScriptExecutor:
     def try_submit(self, call: ScriptCall, deadline: float) -> asyncio.Future[Any] | None:
         """Submit `call` without waiting, and return a future for the reply or the error.
 
-        An error is the future's result; it is not raised. Return None if the multiplexer is
-        missing, is unresponsive or needs a permission check. Use `execute` in that case.
+        If the request fails, the future returns the exception as its result instead of raising it.
+
+        Return None if the call cannot be sent immediately, because the shared connection is not
+        open, is unresponsive or still needs a permission check. The caller must then use `execute`.
         """
         multiplexer = self._router.get_multiplexer(call.key)
         if (
@@ -162,16 +166,18 @@ class ScriptExecutor:
             return self._router.get_multiplexer(call.key) or await self._router.ensure_multiplexer(
                 call.key, timeout
             )
-        except CLIENT_ERRORS as error:  # A TransientError needs no translation.
+        # A TransientError is not caught here, because it is already an aiodlock exception.
+        except CLIENT_ERRORS as error:
             raise translate_error(error, call.name) from error
 
     async def _bypass_multiplexer(
         self, call: ScriptCall, multiplexer: Multiplexer, deadline: float
     ) -> Any:
-        """Try `call` on a borrowed connection, using at most half of the remaining time.
+        """Try `call` on a separate connection, using at most half of the remaining time.
 
-        Return None if there is no reply. The caller then falls back to the multiplexer, which may
-        just be slow while the pool has no connection to spare.
+        Return None if there is no reply. The caller then tries the shared connection after all.
+        That can still succeed, for example if the shared connection is only slow and the pool had
+        no spare connection.
         """
         if not call.can_hedge or self._borrower_count >= _MAX_BORROWERS:
             return None
@@ -183,7 +189,10 @@ class ScriptExecutor:
         return reply if is_reply else None
 
     async def _check_permissions(self, call: ScriptCall, deadline: float) -> None:
-        """Check that the user may run the required commands. Success is cached for each node."""
+        """Check that the Redis user may run the commands that the lock scripts need.
+
+        Once the check has succeeded on a node, it is not repeated there.
+        """
         node = self._router.get_node_name(call.key)
         if node in self._verified_nodes:
             return
@@ -200,7 +209,8 @@ class ScriptExecutor:
             probe.add_done_callback(lambda _: self._probes.pop(node, None))
         await asyncio.wait((probe,), timeout=deadline - self._loop.time())
         if not probe.done() or probe.cancelled():
-            # The probe is shared, so it keeps running after this caller's deadline.
+            # This caller has run out of time. Do not cancel the permission check, because other
+            # callers may be waiting for it too.
             raise copy_error(self._probe_errors[node], call.name)
         error = probe.result()
         if isinstance(error, LockError | TransientError):
@@ -210,7 +220,7 @@ class ScriptExecutor:
         self._verified_nodes.add(node)
 
     async def _run_probe(self, probe_call: ScriptCall, node: str) -> Exception | None:
-        """Run the permission check and return its error, if any, for all waiting callers."""
+        """Run the permission check. Return any error, so that every waiting caller can raise it."""
         try:
             (publish_error,) = await self.execute(
                 probe_call,
@@ -229,7 +239,7 @@ class ScriptExecutor:
             self._background.start(self._run_hedged_request(call), "hedged request for", call.name)
 
     async def _run_hedged_request(self, call: ScriptCall) -> None:
-        """Send `call` on a borrowed connection, unless the original request completes first."""
+        """Send `call` again on a separate connection, unless the original gets its reply first."""
         reply = await self._execute_on_borrowed(
             call, call.deadline, should_skip=lambda: not call.is_awaited
         )
@@ -281,7 +291,11 @@ class ScriptExecutor:
             self._borrower_count -= 1
 
     async def _handle_error_reply(self, call: ScriptCall, reply: Exception, deadline: float) -> Any:
-        """Recover from a cluster redirect or TRYAGAIN, or else raise the translated error."""
+        """Handle an error reply, and return the call's result if the error is recoverable.
+
+        Follow a cluster redirect to the other node. After a TRYAGAIN error, run the single-key
+        version of the call if there is one. Raise any other error as an aiodlock exception.
+        """
         if isinstance(reply, AskError):
             redirected_reply = await self._execute_on_borrowed(call, deadline, redirect=reply)
             if not isinstance(redirected_reply, Exception):

@@ -1,4 +1,4 @@
-"""Multiplexing of concurrent script calls over one Redis connection.
+"""Let many concurrent script calls share one Redis connection.
 
 Redis replies in request order, so pending calls form a FIFO queue. Submitting a call returns a
 future without blocking. A cancelled call stays in the queue until its reply arrives, so later
@@ -6,9 +6,10 @@ replies still match their calls. Requests made in the same event loop iteration 
 few writes.
 
 One timer checks the deadlines of all calls. A single late reply does not close the connection,
-because the server may be slow or the event loop may have been blocked. The connection is closed
-after `request_timeout` without any reply, and the next call opens a new one. The outcome of the
-pending calls is then unknown, so every script must be safe to retry.
+because the server may just be slow or the event loop may have been blocked. The connection is
+closed only if no reply at all arrives for `request_timeout` seconds, and the next call then opens a
+new connection. The client cannot know whether the server ran the calls that were pending, so every
+script must be safe to retry.
 """
 
 from __future__ import annotations
@@ -30,8 +31,9 @@ from .transport import StreamTransport, get_raw_transport
 # A timer that fires more than this late indicates that the event loop was blocked.
 _LOOP_STALL_S: Final = 0.05
 _TIMER_RESOLUTION_S: Final = 0.005
-# Flush after this many requests, so that the server can start on them before the loop iteration
-# ends. Among sizes from 8 to 100, 32 gave the best throughput with both 100 and 1000 tasks.
+# Write the buffered requests as soon as there are this many, so that the server can start on them
+# before the event loop iteration ends. We measured batch sizes from 8 to 100, and 32 gave the best
+# throughput with both 100 and 1000 concurrent tasks.
 _WRITE_BATCH_SIZE: Final = 32
 _NOT_ENOUGH_DATA: Final = object()
 
@@ -39,9 +41,9 @@ _NOT_ENOUGH_DATA: Final = object()
 class Multiplexer(asyncio.Protocol):
     """Pipelines script calls over one connection, and matches the replies to the calls.
 
-    The queue holds one request per waiting caller, plus abandoned requests that have no reply yet.
-    The connection is closed if the server sends nothing for `request_timeout`, which clears the
-    queue.
+    The queue of pending calls has one entry for each waiting caller, plus the unanswered calls
+    whose callers have stopped waiting. The queue cannot grow forever: if the server sends nothing
+    for `request_timeout` seconds, the connection is closed and the queue is cleared.
     """
 
     def __init__(
@@ -52,9 +54,13 @@ class Multiplexer(asyncio.Protocol):
     ) -> None:
         self.connection_id = borrowed.connection_id
         self.has_replied = False
-        self.fatal_error: Exception | None = None  # The reply that caused the connection to close.
-        self.permissions_verified = False  # The node has passed the permission check.
-        self.is_suspect = False  # A request is overdue, and no reply has arrived since.
+        # The error, if an error reply or a malformed reply caused the connection to be closed.
+        self.fatal_error: Exception | None = None
+        # True once the user's permissions have been checked on this server.
+        self.permissions_verified = False
+        # True if the connection may be dead: a request has waited too long, and the server has not
+        # replied to anything since that request was sent.
+        self.is_suspect = False
         self._borrowed = borrowed
         self._request_timeout = request_timeout
         self._on_lost = on_lost
@@ -65,11 +71,13 @@ class Multiplexer(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_at = 0.0
         self._last_reply_at = self._loop.time()
-        self._waiting_since = self._last_reply_at  # The start of the current wait for replies.
+        # The time at which the client started waiting for the replies that are now pending.
+        self._waiting_since = self._last_reply_at
         self._has_stall_grace = True
         self.close_task: asyncio.Task[None] | None = None
         self._is_write_paused = False
-        # Looked up here rather than imported, so that `check_internals` can report it missing.
+        # Look up this undocumented class here instead of importing it. If redis-py removes the
+        # class, `check_internals` can then report a clear error instead of an ImportError.
         parser = redis_connection.BaseParser  # type: ignore[attr-defined]
         self._reader = hiredis.Reader(replyError=parser.parse_error, notEnoughData=_NOT_ENOUGH_DATA)
         self._transport = get_raw_transport(borrowed.connection) or StreamTransport(
@@ -84,8 +92,9 @@ class Multiplexer(asyncio.Protocol):
     ) -> asyncio.Future[Any]:
         """Queue `call` for sending, and return a future whose result is the reply or the error.
 
-        If the call allows hedging and no reply at all has arrived halfway to `deadline`,
-        `on_overdue` is called once. It can send the call over another connection and `resolve` it.
+        If the server has sent no reply at all by halfway to `deadline`, and `call.can_hedge` is
+        true, `on_overdue` is called once. That callback can send the call again on another
+        connection, and pass the reply to `call.resolve`.
         """
         if call.future is not None:
             call = call.copy_for_retry()
@@ -104,7 +113,11 @@ class Multiplexer(asyncio.Protocol):
         return reply
 
     def abort(self, cause: Exception | str) -> None:
-        """Close the connection, and resolve each pending call with its fallback or an error."""
+        """Close the connection, and fail all pending calls.
+
+        A call that already has a reply from a second connection (`call.fallback`) gets that reply
+        instead of an error.
+        """
         if self.close_task is not None:
             return
         if self._timer is not None:
@@ -116,7 +129,7 @@ class Multiplexer(asyncio.Protocol):
         self._on_lost(self)
 
     def _enqueue(self, call: ScriptCall, packed: bytes) -> None:
-        """Write a request at once if no other is pending, or else add it to the next batch."""
+        """Send a request now if no other request is pending, or else add it to the next batch."""
         self._pending.append(call)
         self._write_buffer.append(packed)
         buffered_count = len(self._write_buffer)
@@ -160,7 +173,8 @@ class Multiplexer(asyncio.Protocol):
         self._flush()
 
     def connection_lost(self, error: Exception | None) -> None:
-        # redis-py's `disconnect` waits until its own protocol is notified.
+        # Also notify the asyncio protocol that redis-py originally installed. Otherwise, redis-py's
+        # `disconnect` would wait forever.
         self._original_protocol.connection_lost(error)
         self.abort(error or "closed by the server")
 
@@ -184,23 +198,31 @@ class Multiplexer(asyncio.Protocol):
             try:
                 call.on_reply(self.connection_id, reply)
             except Exception as error:
-                # The call has left the queue, so `abort` would not resolve it.
+                # Fail this call here. It was already removed from the queue, so `abort` would miss
+                # it.
                 call.resolve(_make_connection_error(error))
                 raise
             call.resolve(reply)
 
     def _handle_invalid_reply(self, call: ScriptCall, reply: Any) -> bool:
-        """Handle an error or a malformed reply. Return False if the caller should receive it."""
+        """Handle an error reply or a malformed reply.
+
+        Return True if the reply was fully handled here, or False if it must be passed on to the
+        caller.
+        """
         if isinstance(reply, NoScriptError) and not call.uses_eval:
-            # Never resend an abandoned call: an acquire could then arrive after its release.
+            # Send the call again only if its caller is still waiting. A caller that gave up may
+            # already have sent a release, and an acquire request must not arrive after that
+            # release.
             if call.is_awaited:
                 self._resend_with_script(call)
             return True
         if isinstance(reply, Exception) and not _requires_reconnect(reply):
             return False
-        # Only a new connection picks up new credentials or a new primary, and a malformed reply may
-        # mean that a proxy has mixed up the replies. The remaining pending calls fail, although the
-        # server may have run them.
+        # Close the connection. After an authentication error or a failover, only a new connection
+        # can use the new credentials or reach the new primary. After a malformed reply, later
+        # replies cannot be trusted, because a proxy may have mixed them up. All other pending calls
+        # fail too, although the server may have run them.
         connection_error = (
             _make_connection_error(reply)
             if isinstance(reply, Exception)
@@ -212,7 +234,11 @@ class Multiplexer(asyncio.Protocol):
         return True
 
     def _resend_with_script(self, call: ScriptCall) -> None:
-        """Resend `call` after NOSCRIPT. One call per script uses EVAL; the rest use EVALSHA."""
+        """Send `call` again after the server reported that it does not have the script.
+
+        Only the first such call sends the script's source with EVAL. The calls queued behind it use
+        EVALSHA, because the server will have loaded the script by then.
+        """
         call.uses_eval = call.script not in self._loading_scripts
         self._loading_scripts.add(call.script)
         self._enqueue(call, call.encode_request(self.connection_id, use_eval=call.uses_eval))
@@ -221,7 +247,8 @@ class Multiplexer(asyncio.Protocol):
         """Set the timer that all requests share to fire at `when`."""
         if self._timer is not None:
             self._timer.cancel()
-        # Record the time here, because uvloop's handle does not expose it if it is already due.
+        # Keep the time in an attribute, because uvloop's timer handle does not expose a time that
+        # has already passed.
         self._timer_due_at = when
         self._timer = self._loop.call_at(when, self._on_timer)
 
@@ -230,8 +257,9 @@ class Multiplexer(asyncio.Protocol):
         now = self._loop.time()
         loop_stalled = now - self._timer_due_at > _LOOP_STALL_S
         if loop_stalled and self._has_stall_grace:
-            # The event loop was blocked, so replies may be unread and requests unsent. Allow extra
-            # time, but only once, so that requests still time out on a loop that is always late.
+            # The event loop was blocked, so there may be replies that have not been read and
+            # requests that have not been sent. Allow extra time for them. Do this only once, so
+            # that requests still time out if the loop is constantly overloaded.
             self._has_stall_grace = False
             self._waiting_since = now
             self._schedule_timer(now + _LOOP_STALL_S)
@@ -240,7 +268,7 @@ class Multiplexer(asyncio.Protocol):
             self._check_timeouts(now)
 
     def _check_timeouts(self, now: float) -> None:
-        """Handle overdue calls, and close the connection if the server is unresponsive."""
+        """Handle calls that have waited too long, and close the connection if it is unresponsive."""
         if not self._pending:
             return
         for call in self._pending:
@@ -251,7 +279,8 @@ class Multiplexer(asyncio.Protocol):
             self.abort(f"no reply for {self._request_timeout:g} s")
         else:
             overdue_times = (call.overdue_at for call in self._pending if call.is_awaited)
-            # Enforce a minimum delay, so that one pass handles many closely spaced deadlines.
+            # Wait at least `_TIMER_RESOLUTION_S`, so that deadlines that are close together are
+            # handled by a single timer callback.
             self._schedule_timer(
                 max(now + _TIMER_RESOLUTION_S, min([unresponsive_at, *overdue_times]))
             )
@@ -271,7 +300,8 @@ def _requires_reconnect(reply: Exception) -> bool:
     """Return whether the error means that this connection can no longer be used."""
     if isinstance(reply, AuthenticationError | ReadOnlyError) or not is_error_reply(reply):
         return True
-    # A demoted cluster primary returns this error on a connection that allows replica reads.
+    # A cluster node that was demoted from primary to replica returns this error if the connection
+    # allows reads from replicas.
     return "non local key" in str(reply)
 
 

@@ -1,4 +1,4 @@
-"""Borrowed connections, RESP encoding of script calls, and translation of Redis errors."""
+"""Borrow connections from a pool, encode script calls, and translate Redis errors."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ from ...._core.tasks import get_running_loop_or_none
 _log = logging.getLogger("aiodlock")
 _connection_ids = itertools.count(1)  # IDs are never reused within a process.
 
-# Matches the errors for a denied script or a denied command within one. Redis 6.2 words them
-# differently from later versions.
+# Matches the errors that Redis returns if the user may not run a script, or may not run a command
+# inside a script. Redis 6.2 words these errors differently from later versions.
 _DENIED_PATTERN: Final = re.compile(
     r"NOPERM|ACL failure|user executing the script can't|unknown command|no permissions"
 )
 
 
-# Matches handshake failures that redis-py does not report as authentication errors: an invalid
-# database number or an unsupported protocol version.
+# Matches errors that occur while connecting but that redis-py does not report as authentication
+# errors: an invalid database number or an unsupported protocol version.
 _LOGIN_ERROR_PATTERN: Final = re.compile(
     r"DB index is out of range|SELECT is not allowed|\bHELLO\b"
 )
@@ -53,7 +53,7 @@ class ConnectionSource(Protocol):
     """A provider of connections, such as a redis-py connection pool or cluster node."""
 
     def get_available_connection(self) -> Connection:
-        """Return an idle connection, which may be disconnected. Raise if the pool is full."""
+        """Return an idle connection, which may not be connected. Raise if none is available."""
 
     async def ensure_connection(self, connection: Connection) -> None:
         """Connect `connection` if necessary, so that it is ready for a command."""
@@ -65,9 +65,10 @@ class ConnectionSource(Protocol):
 class BorrowedConnection:
     """A pooled connection that is reserved for exclusive use until `release` is called.
 
-    redis-py's socket timeout and retries are disabled while the connection is borrowed. They cost
-    more than the lock operation itself, and callers enforce their own deadlines. On Python 3.11,
-    redis-py's timeout around a send can also swallow a cancellation.
+    redis-py's socket timeout and retries are disabled while the connection is borrowed, because
+    callers enforce their own deadlines. These redis-py features have more overhead than the lock
+    operation itself. On Python 3.11, redis-py's send timeout can also swallow a task's
+    cancellation.
     """
 
     def __init__(self, source: ConnectionSource) -> None:
@@ -90,7 +91,8 @@ class BorrowedConnection:
         try:
             borrowed = cls(source)
             try:
-                # Reconnect, because the previous user may have selected another database.
+                # Always reconnect, because the code that last used this connection may have
+                # selected another database.
                 await borrowed.disconnect()
                 await source.ensure_connection(borrowed.connection)
                 await borrowed.switch_to_resp2()
@@ -104,14 +106,18 @@ class BorrowedConnection:
             raise TransientError(describe_error(error)) from error
 
     async def release(self) -> None:
-        """Disconnect, because replies may still be in flight, and return the connection.
+        """Close the connection and return it to the pool.
 
-        Errors from user code or from a pool that was reset are logged, not raised.
+        The connection must be closed because replies to earlier requests may still arrive on it.
+
+        Errors are logged instead of raised. They can come from user code, such as a custom pool, or
+        from a pool that was reset.
         """
         if get_running_loop_or_none() is None:
             return  # The task is being garbage-collected after its event loop has closed.
         self.connection.socket_timeout, self.connection.retry = self._saved_settings
-        # Otherwise redis-py would reconnect to re-authenticate if the credentials have changed.
+        # Discard any pending credentials update. Otherwise, redis-py would reopen the connection
+        # just to authenticate with the new credentials.
         self.connection.set_re_auth_token(None)
         try:
             try:
@@ -129,19 +135,23 @@ class BorrowedConnection:
         return self.connection.send_packed_command((packed,), check_health=False)
 
     async def switch_to_resp2(self) -> None:
-        """Switch the connection to RESP2, which has no push messages between replies.
+        """Switch the connection to the RESP2 protocol, which has no unsolicited push messages.
 
-        In RESP3, another client can redirect CLIENT TRACKING pushes to this connection, and the
-        multiplexer could start reading in the middle of one. Connecting with RESP2 from the start
-        is not an option, because its login fails if a password is given that the server does not
-        require.
+        With RESP3, another client can use CLIENT TRACKING to send push messages to this connection.
+        The multiplexer could then take over the connection in the middle of such a message, and
+        misread everything after it.
+
+        The connection cannot simply start in RESP2. A RESP2 login fails if the client sends a
+        password and the server does not require one.
         """
         if str(self.connection.protocol) != "2":
             await self.send(pack_command("HELLO", "2"))
-            # Before version 6.2, redis-py mistakes pushes for replies, even during login, so other
-            # replies may precede this one. The caller's timeout bounds the loop.
+            # Skip replies until the reply to HELLO arrives. redis-py before 6.2 mistakes push
+            # messages for replies, even during login, so replies to earlier commands may still be
+            # unread. The caller's timeout limits how long this loop runs.
             while not _is_resp2_hello_reply(reply := await self.read()):
-                # An error may also come from a push. The start of the next reply is then unknown.
+                # Give up on the connection after any error. The error may have been caused by a
+                # partly read push message, in which case it is unknown where the next reply starts.
                 if isinstance(reply, Exception):
                     raise (
                         reply
@@ -198,12 +208,13 @@ def expand_includes(source: str) -> str:
 
 
 class LuaScript:
-    """A Lua script, with its EVAL and EVALSHA commands encoded in advance.
+    """A Lua script, with the EVAL and EVALSHA commands that run it encoded in advance.
 
     Args:
         name: The file name in the `lua` directory, without the extension.
         min_reply_length: The minimum number of items in a valid reply.
-        use_eval: Always send the source with EVAL, to check that the user may run EVAL.
+        use_eval: Whether to always run the script with EVAL instead of EVALSHA. The permission
+            check uses this to verify that the user may run EVAL.
     """
 
     def __init__(self, name: str, *, min_reply_length: int = 1, use_eval: bool = False) -> None:
@@ -230,21 +241,26 @@ class ScriptCall:
     key: str
     """The key that determines which node receives the call."""
     can_hedge = True
-    """Whether a copy may be sent on another connection while the first awaits its reply."""
-    acquires_lock = False
-    """Whether the call can acquire a lock, and so requires the permission check first."""
+    """Whether the call may be repeated on a second connection if the first is unresponsive.
 
-    # State of one attempt, managed by the multiplexer.
+    Such a duplicate is called a hedged request.
+    """
+    acquires_lock = False
+    """Whether the call can acquire a lock. If so, the user's permissions are checked first."""
+
+    # The remaining attributes describe the current attempt. The multiplexer sets them.
     future: asyncio.Future[Any] | None = None
-    uses_eval = False  # Resent with EVAL after a NOSCRIPT error.
-    fallback: object = None  # An inconclusive hedged reply, used if this attempt gets no reply.
+    uses_eval = False  # True if the call was sent again with EVAL after a NOSCRIPT error.
+    # The reply to a duplicate of this request on a second connection, if that reply is ambiguous
+    # without the original's reply. It is used only if the original request gets no reply.
+    fallback: object = None
     on_overdue: Callable[[Any], None] | None = None
     started_at = 0.0
     overdue_at = 0.0
     deadline = 0.0
 
     def copy_for_retry(self) -> Self:
-        """Return a copy for a new attempt, because the previous one may still be pending."""
+        """Copy this call for a retry, because the previous attempt may still be pending."""
         copied = copy.copy(self)
         copied.uses_eval, copied.fallback, copied.on_overdue = False, None, None
         return copied
@@ -255,7 +271,7 @@ class ScriptCall:
         return self.future is not None and not self.future.done()
 
     def resolve(self, reply: object) -> None:
-        """Deliver `reply`, unless the call is already resolved or cancelled."""
+        """Pass `reply` to the waiting caller, unless the call has a result or was cancelled."""
         if self.future is not None and not self.future.done():
             self.future.set_result(reply)
 
@@ -277,18 +293,23 @@ class ScriptCall:
         return len(reply) >= self.script.min_reply_length
 
     def make_invalid_reply_error(self, reply: Any) -> TransientError:
-        """Return the error for a malformed reply, such as one that a proxy has mixed up."""
+        """Return the error for an unexpected reply, which a faulty proxy can cause."""
         return TransientError(f"unexpected reply to the {self.script.name} script: {reply!r:.60}")
 
     def to_single_key_call(self) -> ScriptCall | None:
-        """Return a single-key substitute to use while a cluster migrates the slot.
+        """Return an alternative call that uses only one key.
 
-        Return None if the call should wait for the migration to finish instead.
+        Redis Cluster can reject calls with several keys while it moves their hash slot to another
+        node. Return None if this call has no alternative and must wait for the move to finish.
         """
         return None
 
     def is_conclusive(self, reply: Any) -> bool:
-        """Return whether a hedged reply can be used without waiting for the original reply."""
+        """Return whether the reply to a duplicate request can be used as the call's result.
+
+        A duplicate is sent on a second connection when the original request is slow. If this method
+        returns False, the caller keeps waiting for the reply to the original request.
+        """
         return True
 
     def on_sent(self, connection_id: int) -> None:
@@ -299,7 +320,11 @@ class ScriptCall:
 
 
 class SimpleScriptCall(ScriptCall):
-    """A call that encodes its arguments on every send, for infrequent operations."""
+    """A script call with fixed keys and arguments.
+
+    The arguments are encoded each time the call is sent, so this class is meant for infrequent
+    operations.
+    """
 
     def __init__(self, script: LuaScript, name: str, keys: Sequence[str], *args: str) -> None:
         self.script, self.name, self.key = script, name, keys[0]
@@ -326,7 +351,7 @@ def pack_command(*args: str) -> bytes:
 
 
 def decode_text(reply: bytes | str) -> str:
-    """Decode a reply so that `pack_args` restores the same bytes, even if they are not UTF-8."""
+    """Decode a reply to text. `pack_args` restores the exact bytes, even if they are not UTF-8."""
     return reply if isinstance(reply, str) else reply.decode(errors="surrogateescape")
 
 
@@ -377,15 +402,16 @@ def describe_error(error: BaseException) -> str:
         return "request timed out"  # asyncio's TimeoutError has no message.
     if isinstance(error, (TransientError, *CLIENT_ERRORS)):
         return message or type_name
-    # Include the type, because a message such as a KeyError's "'id'" is meaningless alone.
+    # Include the exception's type, because some messages mean nothing without it. For example, the
+    # message of a KeyError is only the missing key.
     return f"{type_name}: {message}" if message else type_name
 
 
 def make_timeout_error(subject: str, previous_error: Exception | None) -> TransientError:
     """Return an error for a timeout while waiting for `subject`.
 
-    The message includes `previous_error`, because the last attempt often times out before it
-    encounters the real cause.
+    The message includes `previous_error`, the error from an earlier attempt. That error often shows
+    the real problem, whereas the last attempt simply ran out of time.
     """
     if previous_error is None:
         return TransientError(f"timed out waiting for a {subject}")
@@ -401,7 +427,7 @@ def make_timeout_error(subject: str, previous_error: Exception | None) -> Transi
 
 
 def copy_error(error: LockError | TransientError, name: str) -> LockError | TransientError:
-    """Return a copy of a shared error, labelled with the lock name of one caller."""
+    """Return a copy of `error` for the lock `name`, when one error affects several callers."""
     copied: LockError | TransientError
     if isinstance(error, LockError):
         copied = type(error)(str(error), name=name)

@@ -1,4 +1,4 @@
-"""The pub/sub subscription on which a client receives notifications for its waiters."""
+"""The Pub/Sub subscription through which a client learns that a waiter should wake up."""
 
 from __future__ import annotations
 
@@ -23,18 +23,21 @@ _log = logging.getLogger("aiodlock")
 
 _MIN_RETRY_DELAY_S: Final = 0.05
 _MAX_RETRY_DELAY_S: Final = 5.0
-# Caps the backoff after a deliberate resubscribe at 0.2 s, or about 5 connections per second.
+# When the client replaces its subscription on purpose, limit the failure count to this value. This
+# keeps the delay before reconnecting to at most 0.2 s, which allows about 5 connections per second.
 _MAX_RESUBSCRIBE_BACKOFF_STEPS: Final = 2
-# Yield to the event loop after this many messages, because any client can flood the channel.
+# Let other tasks run after this many messages. Any client can publish to the channel, so a flood of
+# messages could otherwise block the event loop.
 _MAX_MESSAGES_PER_ITERATION: Final = 100
-# Truncate longer messages. The part that identifies the waiter comes first.
+# Longer messages are truncated to this size. That is safe because the part that identifies the
+# waiter comes first.
 _MAX_MESSAGE_BYTES: Final = 1000
 
 
 class Subscriber:
     """Maintains a subscription to one channel, and reconnects for as long as it is needed.
 
-    Failures are never fatal to waiters, which fall back to polling.
+    If the subscription fails, waiters do not get an error. They fall back to polling the server.
     """
 
     def __init__(
@@ -49,7 +52,8 @@ class Subscriber:
         is_needed: Callable[[], bool],
     ) -> None:
         self.is_subscribed = False
-        # A subscription is active or starting, and `resubscribe` has not cancelled it.
+        # True while a subscription is active or being set up, unless `resubscribe` has been called
+        # to replace it.
         self.is_current = False
         self._get_source = get_source
         self._channel = channel
@@ -75,7 +79,10 @@ class Subscriber:
             )
 
     def check_health(self) -> None:
-        """Ping the server after a missed message. At most one ping is in flight."""
+        """Check the connection with a PING, because an expected message did not arrive.
+
+        Do nothing if a PING is already waiting for its reply.
+        """
         if self.is_subscribed and self._pong is None:
             loop = asyncio.get_running_loop()
             self._pong = loop.create_future()
@@ -84,7 +91,10 @@ class Subscriber:
             )
 
     async def resubscribe(self) -> None:
-        """Replace the subscription. The backoff is short, because this is not a failure."""
+        """Close the Pub/Sub connection, so that the background task subscribes on a new one.
+
+        The task reconnects after only a short delay, because the subscription did not fail.
+        """
         self.is_current = False
         self._failure_count = min(self._failure_count, _MAX_RESUBSCRIBE_BACKOFF_STEPS)
         if self._borrowed is not None:
@@ -96,7 +106,10 @@ class Subscriber:
         await cancel_and_wait(self._ping_task, self._task)
 
     async def _run(self) -> None:
-        """Keep subscribing while needed, with backoff of up to `_MAX_RETRY_DELAY_S`."""
+        """Subscribe, and subscribe again whenever the connection ends while it is still needed.
+
+        The delay between attempts grows up to `_MAX_RETRY_DELAY_S`.
+        """
         loop = asyncio.get_running_loop()
         while self._is_needed():
             if self._failure_count:
@@ -107,7 +120,8 @@ class Subscriber:
                 )
             started_at = loop.time()
             was_healthy, cause = await self._run_subscription()
-            # Reset the backoff only after a long-lived subscription, to avoid a reconnect storm.
+            # Reset the retry delay only if the subscription lasted for a while. Otherwise, a server
+            # that keeps dropping new connections would be flooded with reconnects.
             was_stable = was_healthy and loop.time() - started_at > _MAX_RETRY_DELAY_S
             self._failure_count = 1 if was_stable else self._failure_count + 1
             if not was_healthy:
@@ -117,8 +131,9 @@ class Subscriber:
         """Subscribe and read messages until the connection ends.
 
         Returns:
-            Whether the subscription was established or deliberately closed, and the error that
-            ended it.
+            A tuple `(was_healthy, error)`. `was_healthy` is true if subscribing succeeded, or if
+            the client closed the connection on purpose. `error` is the exception that ended the
+            subscription.
         """
         self.is_current = True
         try:
@@ -137,19 +152,22 @@ class Subscriber:
                 for _ in range(_MAX_MESSAGES_PER_ITERATION):
                     self._handle_reply(await borrowed.read())
                 await asyncio.sleep(0)
-        # Includes errors from malformed replies, such as a faulty proxy may send.
+        # Catch every exception, because a malformed reply from a faulty proxy can raise any type.
         except Exception as error:
             return self.is_subscribed or not self.is_current, error
         finally:
             self.is_subscribed = self.is_current = False
-            self._resolve_pong()  # Otherwise a pending ping would close the next connection.
+            # Stop waiting for any PING reply. Otherwise, that PING would time out later and close
+            # the next connection.
+            self._resolve_pong()
             if self._borrowed is not None:
                 borrowed, self._borrowed = self._borrowed, None
                 await borrowed.release()
 
     def _handle_reply(self, reply: Any) -> None:
         is_message = isinstance(reply, list) and reply[0] in (b"message", "message")
-        # Check the channel: another client can redirect CLIENT TRACKING invalidations here.
+        # Check the channel name, because another client can use CLIENT TRACKING to send unrelated
+        # messages to this connection.
         if is_message and decode_text(reply[1]) == self._channel:
             self._on_message(decode_text(reply[2][:_MAX_MESSAGE_BYTES]))
         else:
@@ -157,14 +175,16 @@ class Subscriber:
 
     def _resolve_pong(self) -> None:
         pong = self._pong
-        # The loop is already closed if the task is garbage-collected after shutdown.
+        # Check that the event loop is still open, because this method also runs when the task is
+        # garbage-collected after the loop has closed.
         if pong is not None and not pong.done() and not pong.get_loop().is_closed():
             pong.set_result(None)
 
     async def _ping(self, pong: asyncio.Future[None]) -> None:
         try:
             async with asyncio.timeout(self._request_timeout):
-                # If the connection was just closed, sending would make redis-py silently reconnect.
+                # Do not send on a connection that was just closed, because redis-py would silently
+                # reconnect.
                 if self._borrowed is not None and self._borrowed.connection.is_connected:
                     await self._borrowed.send(pack_command("PING"))
                 await pong

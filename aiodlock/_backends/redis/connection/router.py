@@ -14,46 +14,53 @@ from ...._core.tasks import cancel_and_wait
 from .multiplexer import Multiplexer
 from .protocol import CLIENT_ERRORS, BorrowedConnection, ConnectionSource, make_timeout_error
 
-# The maximum reconnect backoff. Short enough to fit into a final attempt of 0.1 s.
+# The maximum delay before reconnecting. It is kept short so that a caller with only 0.1 s left for
+# its last attempt can still reconnect.
 _MAX_RECONNECT_DELAY_S: Final = 0.05
 
 
 class ConnectionRouter(Protocol):
-    """Maps each key to its primary, and manages the connections to the primaries."""
+    """Finds the primary server for each key, and manages the connections to those servers.
+
+    Requests to a server share one connection, which is managed by a `Multiplexer`.
+    """
 
     has_one_primary: bool
     """Whether all keys are on one server, so that one call can cover several locks."""
 
     def get_multiplexer(self, key: str) -> Multiplexer | None:
-        """Return the multiplexer for `key`, or None if it is not connected."""
+        """Return the shared connection to the server that has `key`, or None if not connected."""
 
     async def ensure_multiplexer(self, key: str, timeout: float) -> Multiplexer:
-        """Return the multiplexer for `key`, connecting if necessary.
+        """Return the shared connection to the server that has `key`, connecting if necessary.
 
-        Errors from redis-py propagate untranslated.
+        Errors from redis-py are raised as they are, without conversion to aiodlock exceptions.
         """
 
     def get_node_name(self, key: str) -> str:
         """Return the name of the last known primary for `key`."""
 
     async def get_source(self, key: str) -> ConnectionSource:
-        """Return a source of extra connections for `key`, whose multiplexer is unresponsive."""
+        """Return a source of additional connections to the server that has `key`.
+
+        This is used when the shared connection to that server is unresponsive.
+        """
 
     async def get_redirect_source(self, error: AskError) -> ConnectionSource:
-        """Return a source of connections to the node that a MOVED or ASK error names."""
+        """Return a source of connections to the target node of a MOVED or ASK redirect."""
 
     def invalidate(self, key: str) -> None:
         """Look for a new primary for `key`, because the current one reported CLUSTERDOWN."""
 
     async def verify_primary(self, borrowed: BorrowedConnection) -> None:
-        """Raise redis-py's `ConnectionError` if a borrowed connection's server was replaced."""
+        """Raise redis-py's `ConnectionError` if `borrowed` no longer leads to the primary."""
 
     async def get_pubsub_source(self, timeout: float) -> ConnectionSource:
-        """Return the source of the pub/sub connection. Called for every new subscription.
+        """Return the source of the Pub/Sub connection. This is called for each new subscription.
 
-        With a single primary, open the request connection first. Otherwise, if the address moved to
-        another server in between, the client would subscribe on the old server and send requests to
-        the new one.
+        A router with a single primary must open its request connection first. Otherwise, the
+        address could move to another server between the two connections. The client would then
+        subscribe on the old server but send its requests to the new one.
         """
 
     async def aclose(self) -> None:
@@ -61,7 +68,7 @@ class ConnectionRouter(Protocol):
 
 
 class PrimaryRouter:
-    """Routes all requests to one server, over a multiplexer that is reconnected on demand.
+    """Routes all requests to one server over a shared connection, reconnecting when needed.
 
     Concurrent callers share one connection attempt.
     """
@@ -77,7 +84,8 @@ class PrimaryRouter:
         self._on_lost = on_lost
         self._connect_task: asyncio.Task[BaseException | None] | None = None
         self._failure_count = 0
-        self._last_error: Exception | None = None  # The last connection error or fatal reply.
+        # The last error from connecting, or the last reply that caused the connection to be closed.
+        self._last_error: Exception | None = None
         self._is_closed = False
         self._close_tasks: set[asyncio.Task[None]] = set()
 
@@ -98,7 +106,8 @@ class PrimaryRouter:
         error = connect_task.result() or TransientError(
             "the connection was lost immediately after connecting"
         )
-        # Several callers raise the same exception object, so its traceback would keep growing.
+        # Clear the traceback. Several callers raise this same exception object, so its traceback
+        # would otherwise keep growing.
         raise error.with_traceback(None)
 
     def get_node_name(self, key: str) -> str:
@@ -116,7 +125,7 @@ class PrimaryRouter:
         """Do nothing: there is no other server to route to."""
 
     async def verify_primary(self, borrowed: BorrowedConnection) -> None:
-        """Do nothing: only the server itself can report that it was replaced."""
+        """Do nothing: without Sentinel or a cluster, there is no way to look up the primary."""
 
     async def get_pubsub_source(self, timeout: float) -> ConnectionSource:
         if self._multiplexer is None:
@@ -132,10 +141,14 @@ class PrimaryRouter:
             await asyncio.wait(tuple(self._close_tasks))
 
     async def _connect(self) -> BaseException | None:
-        """Open the multiplexer. Errors are returned, because the task may have no caller left.
+        """Open the shared connection, and return the error if that fails.
 
-        The backoff here is shared by all callers. With only their individual backoffs, thousands of
-        waiters would flood a server that is restarting.
+        The error is returned instead of raised, because every caller may have stopped waiting for
+        this task.
+
+        After a failure, this method waits before it connects, and the delay applies to all callers
+        together. If each caller only had its own delay, thousands of waiters would flood a
+        restarting server with connection attempts.
         """
         try:
             if self._failure_count:
@@ -159,11 +172,14 @@ class PrimaryRouter:
         return Multiplexer(borrowed, self._request_timeout, self._on_multiplexer_lost)
 
     async def _borrow_connection(self) -> BorrowedConnection:
-        """Borrow a connection within `request_timeout`, retrying after a quarter of that time.
+        """Borrow a connection from the pool, taking at most `request_timeout` seconds.
 
-        The retry works around an asyncio problem in Python 3.12 and later. A write to a lost
-        transport leaves its file descriptor registered with the event loop, and a new socket that
-        reuses the descriptor receives no events. Closing that socket clears the registration.
+        If the first attempt has not finished after a quarter of that time, start a second attempt.
+
+        The second attempt works around an asyncio problem in Python 3.12 and later. Writing to a
+        transport whose connection was lost leaves its file descriptor registered with the event
+        loop. A new socket that reuses the descriptor then receives no events. Closing that socket
+        clears the registration, so the next attempt works.
         """
         try:
             async with asyncio.timeout(self._request_timeout / 4):

@@ -1,9 +1,13 @@
-"""Tracking of the current primary through Redis Sentinel.
+"""Keep track of the current primary by asking Redis Sentinel.
 
-redis-py queries the Sentinels only when it connects, and a replaced primary accepts writes until it
-is demoted: for about 10 s after a planned failover, and indefinitely in a partition. A reply is
-therefore accepted only if a check that started at most `_MAX_CHECK_AGE_S` before the reply arrived
-found no other primary. While no Sentinel responds, the last known primary stays in use.
+After a failover, the old primary keeps accepting writes until it is demoted to a replica. That
+takes about 10 s after a planned failover, and does not happen for as long as a network partition
+lasts. redis-py does not notice, because it asks the Sentinels only when it connects.
+
+This module therefore asks the Sentinels regularly, which is called a check. A reply from the server
+is accepted only if a recent check found no other primary. The check must have started at most
+`_MAX_CHECK_AGE_S` before the reply arrived. If no Sentinel responds, the client keeps using the
+last known primary.
 """
 
 from __future__ import annotations
@@ -34,9 +38,12 @@ _POLL_INTERVAL_S: Final = 0.5
 _CHECK_TIMEOUT_S: Final = 0.5
 _QUERY_TIMEOUT_S: Final = 2.0
 _TICK_S: Final = 0.02
-# Below the documented 2 s, but longer than two checks that time out and the pause between them.
+# How long the answer from the Sentinels is trusted. The value must be below the 2 s within which
+# the documentation says that a failover is noticed. It must also be longer than two checks that
+# both time out, plus the pause between them.
 _MAX_CHECK_AGE_S: Final = 1.75
-# How long the last report of an unreachable Sentinel can overrule a reachable minority.
+# How long to remember the last answer from a Sentinel that has become unreachable. While only a
+# minority of the Sentinels is reachable, a remembered answer can outweigh theirs.
 _REPORT_TTL_S: Final = 60.0
 _PRIMARY_REPLACED_MESSAGE: Final = "the Sentinels reported a new primary"
 
@@ -50,7 +57,7 @@ class _SentinelReport(NamedTuple):
 
 
 class _RecordedSentinel(NamedTuple):
-    """A stand-in for a Sentinel client that replays a recorded reply."""
+    """A substitute for a Sentinel client. It returns a saved reply instead of sending a query."""
 
     masters: dict[str, Any]
 
@@ -62,7 +69,8 @@ class _RecordedSentinel(NamedTuple):
 async def _timeout_while_running(seconds: float) -> AsyncIterator[None]:
     """Time out after `seconds`, not counting time during which the event loop was blocked.
 
-    Otherwise a blocked loop would look like a Sentinel outage, which leaves replies unchecked.
+    With an ordinary timeout, a blocked event loop would look like an outage of all Sentinels. The
+    client would then accept replies from a server without knowing whether it is still the primary.
     """
     loop = asyncio.get_running_loop()
     timer: asyncio.Handle
@@ -85,8 +93,9 @@ async def _timeout_while_running(seconds: float) -> AsyncIterator[None]:
 class SentinelMonitor:
     """Tracks the primary of one service by querying all its Sentinels concurrently.
 
-    At most one check runs at a time, and one query per Sentinel. A slow query can outlive its check
-    and run for up to `_QUERY_TIMEOUT_S`; its report is still used.
+    A check sends a query to every Sentinel. Only one check runs at a time, and each Sentinel has at
+    most one query in progress. A slow query can continue after its check has ended, for up to
+    `_QUERY_TIMEOUT_S` in total, and its answer is still used.
     """
 
     def __init__(self, manager: Sentinel, service: str) -> None:
@@ -102,7 +111,7 @@ class SentinelMonitor:
         self._has_warned = False
 
     def covers(self, instant: float) -> bool:
-        """Return whether the last check is recent enough for a reply received at `instant`."""
+        """Return whether the Sentinels' last answer is still recent enough at time `instant`."""
         return instant - self._checked_at < _MAX_CHECK_AGE_S
 
     def is_primary(self, connection: Connection) -> bool:
@@ -114,7 +123,10 @@ class SentinelMonitor:
         self._checked_at = -math.inf
 
     def start_check(self) -> asyncio.Task[None]:
-        """Start a check unless one is running, and return its task. The task never raises."""
+        """Start querying the Sentinels, unless that is already in progress, and return the task.
+
+        The task never raises an exception.
+        """
         if self._check_task is None or self._check_task.done():
             self._check_task = self.loop.create_task(self._check(), name="aiodlock sentinel check")
         return self._check_task
@@ -128,7 +140,9 @@ class SentinelMonitor:
         called_at = clock.now()
         if self.address is None or not self.covers(called_at):
             await asyncio.wait((self.start_check(),))
-        if not self.covers(called_at):  # The check that was in progress began too long ago.
+        # The query that this call waited for had started too long ago to be trusted, so start
+        # another.
+        if not self.covers(called_at):
             await asyncio.wait((self.start_check(),))
         if self.address is None:
             raise MasterNotFoundError(
@@ -137,7 +151,7 @@ class SentinelMonitor:
         return self.address
 
     async def verify_primary(self, connection: Connection) -> None:
-        """Raise redis-py's `ConnectionError` if the server of `connection` has been replaced."""
+        """Raise redis-py's `ConnectionError` if `connection` no longer leads to the primary."""
         await self.resolve()
         if not self.is_primary(connection):
             raise RedisConnectionError(_PRIMARY_REPLACED_MESSAGE)
@@ -148,7 +162,8 @@ class SentinelMonitor:
 
     async def _check(self) -> None:
         started_at = clock.now()
-        # Without a known primary there is nothing to fall back on, so wait for longer.
+        # Wait longer if no primary is known yet, because there is no earlier address to fall back
+        # on.
         timeout = _CHECK_TIMEOUT_S + (0 if self.address else _QUERY_TIMEOUT_S)
         with suppress(TimeoutError):
             async with _timeout_while_running(timeout):
@@ -184,7 +199,7 @@ class SentinelMonitor:
         try:
             async with _timeout_while_running(_QUERY_TIMEOUT_S):
                 self._reports[sentinel] = await self._fetch_report(sentinel)
-        except Exception as error:  # Includes whatever a credential provider raises.
+        except Exception as error:  # A user's credential provider can raise any exception.
             self._errors[sentinel] = describe_error(error)
         else:
             self._errors.pop(sentinel, None)
@@ -197,22 +212,30 @@ class SentinelMonitor:
         if state is None:
             raise MasterNotFoundError("unknown service name")
         if "failover_in_progress" in state["flags"]:
-            # Until the failover ends, its leader lists the old address with the new epoch.
+            # During a failover, the Sentinel that leads it still lists the old primary's address,
+            # but with the new configuration epoch. Ask for the current address explicitly.
             host, port = await sentinel.execute_command(
                 "SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._service
             )
             state |= {"ip": decode_text(host), "port": int(port)}
-        # Ignore the down flags: even if the new primary is down, the old one must not be used.
+        # Clear the flags that mark the primary as down, because redis-py would reject the answer.
+        # Even if the new primary is down, the client must stop using the old one.
         state |= {"is_sdown": False, "is_odown": False}
-        # Let redis-py read the reply, so that `min_other_sentinels`, `force_master_ip` and
-        # subclasses that translate addresses keep working.
+        # Pass the saved reply through redis-py's own `discover_master`. This keeps the
+        # `min_other_sentinels` and `force_master_ip` options working, as well as subclasses that
+        # translate addresses.
         manager: Any = copy.copy(self._manager)
         manager.sentinels = [_RecordedSentinel({self._service: state})]
         host, port = await manager.discover_master(self._service)
         return _SentinelReport((host, port), int(state["config-epoch"]), requested_at)
 
     def _choose_primary(self) -> None:
-        """Prefer the highest epoch, as Sentinels do; then the most reports; then no change."""
+        """Choose the primary's address from the answers of the Sentinels.
+
+        The address with the highest configuration epoch wins, as it does among the Sentinels
+        themselves. If there is a tie, choose the address that the most Sentinels reported. If there
+        is still a tie, keep the current address.
+        """
         votes = Counter((report.epoch, report.address) for report in self._reports.values())
         if votes:
             _, self.address = max(
@@ -220,7 +243,11 @@ class SentinelMonitor:
             )
 
     def _discard_reports(self, started_at: float) -> None:
-        """Forget unreachable Sentinels, because epochs restart when a service is set up again."""
+        """Discard old answers, and those of failed Sentinels if a majority has just responded.
+
+        Configuration epochs start again from zero when a service is set up anew. An old answer with
+        a high epoch would otherwise outweigh the new answers forever.
+        """
         has_majority = self._has_majority(since=started_at)
         self._reports = {
             sentinel: report
@@ -246,7 +273,7 @@ class SentinelMonitor:
 
 
 class SentinelSource:
-    """Provides connections from a Sentinel pool to the primary that the monitor reports."""
+    """Provides connections to the current primary, taken from a redis-py Sentinel pool."""
 
     def __init__(self, pool: SentinelConnectionPool, monitor: SentinelMonitor) -> None:
         self._pool: Any = pool
@@ -257,7 +284,8 @@ class SentinelSource:
 
     async def ensure_connection(self, connection: Any) -> None:
         address = await self._monitor.resolve()
-        if self._pool.master_address != address:  # As redis-py does when it finds a new primary.
+        # If the primary has changed, close the pool's idle connections, as redis-py itself would.
+        if self._pool.master_address != address:
             self._pool.master_address = address
             await self._pool.disconnect(inuse_connections=False)
         if (connection.host, connection.port) != address:
@@ -271,10 +299,11 @@ class SentinelSource:
 
 
 class SentinelMultiplexer(Multiplexer):
-    """A multiplexer that polls the Sentinels, and closes when they report another primary.
+    """A shared connection that polls the Sentinels, and closes if they report a new primary.
 
-    After the event loop was blocked, replies are withheld until the Sentinels have been queried
-    again. There is at most one withheld reply per outstanding request.
+    If the event loop was blocked, the last answer from the Sentinels may be too old to trust.
+    Replies from the server are then held back until the Sentinels have been asked again. At most
+    one reply is held back for each pending request.
     """
 
     def __init__(
@@ -286,7 +315,9 @@ class SentinelMultiplexer(Multiplexer):
     ) -> None:
         super().__init__(borrowed, request_timeout, on_lost)
         self._monitor = monitor
-        self._withheld: deque[tuple[float, list[Any]]] = deque()  # (arrival time, replies)
+        # Replies that are held back until the primary is confirmed, as (arrival time, replies)
+        # pairs.
+        self._withheld: deque[tuple[float, list[Any]]] = deque()
         self._poll_timer = self._loop.call_soon(self._poll)
 
     def abort(self, cause: Exception | str) -> None:
@@ -318,14 +349,16 @@ class SentinelMultiplexer(Multiplexer):
             super()._on_replies(self._withheld.popleft()[1])
 
     def _check_timeouts(self, now: float) -> None:
-        if self._withheld:  # The server has responded, so wait for the check instead of timing out.
+        # The server has replied, but its replies are held back until the Sentinels confirm that it
+        # is still the primary. Keep waiting instead of timing out.
+        if self._withheld:
             self._schedule_timer(now + _TICK_S)
         else:
             super()._check_timeouts(now)
 
 
 class SentinelRouter(PrimaryRouter):
-    """The router for a client from `Sentinel.master_for`."""
+    """The router for a redis-py client that was created with `Sentinel.master_for`."""
 
     def __init__(
         self, pool: SentinelConnectionPool, on_lost: Callable[[], None], request_timeout: float
@@ -343,7 +376,8 @@ class SentinelRouter(PrimaryRouter):
             await self._monitor.aclose()
 
     async def _borrow_connection(self) -> BorrowedConnection:
-        # Polling stops while disconnected, and a lost connection often means a failover.
+        # Ask the Sentinels now. They are not polled while the client is disconnected, and a lost
+        # connection often means that there was a failover.
         self._monitor.start_check()
         return await super()._borrow_connection()
 
@@ -364,9 +398,10 @@ _monitors: Final[weakref.WeakKeyDictionary[object, SentinelMonitor]] = weakref.W
 
 @asynccontextmanager
 async def borrow_primary_connection(client: Redis) -> AsyncIterator[Connection]:
-    """Borrow a connection to the current primary, checking the Sentinels on demand.
+    """Borrow a connection to the current primary, asking the Sentinels when necessary.
 
-    This is for APIs that have no `aclose` method and therefore cannot poll in the background.
+    This function is for objects that have no `aclose` method. They cannot poll the Sentinels in a
+    background task, because nothing would stop that task.
 
     Raises:
         redis.ConnectionError: The primary is unreachable, or was replaced before the block ended.
@@ -375,7 +410,8 @@ async def borrow_primary_connection(client: Redis) -> AsyncIterator[Connection]:
     monitor = _monitors.get(pool)
     if monitor is None or monitor.loop is not asyncio.get_running_loop():
         monitor = _monitors[pool] = SentinelMonitor(pool.sentinel_manager, pool.service_name)
-    # Resolve first, so that no connection is held while waiting for the Sentinels.
+    # Look up the primary before taking a connection from the pool, so that no connection is tied up
+    # while waiting for the Sentinels.
     await monitor.resolve()
     source = SentinelSource(pool, monitor)
     connection = source.get_available_connection()

@@ -1,9 +1,11 @@
 """Low-level I/O on a connection that redis-py has opened and authenticated.
 
-redis-py's streams need a reader task and a coroutine per write, which costs as much CPU time as the
-rest of a lock operation. The multiplexer therefore takes over the asyncio transport. It falls back
-to the streams if there is no transport (fakeredis), or if the connection's I/O methods are
-overridden, for example for tracing.
+Going through redis-py's asyncio streams requires a task for reading and a coroutine for each write.
+That overhead uses as much CPU time as the rest of a lock operation, so the multiplexer uses the
+underlying asyncio transport directly.
+
+The multiplexer falls back to the streams in two cases: the connection has no transport (as with
+fakeredis), or its I/O methods are overridden (for example, by a tracing library).
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ _IO_METHODS: Final = ("send_packed_command", "read_response")
 
 
 def get_raw_transport(connection: Connection) -> asyncio.Transport | None:
-    """Return the asyncio transport of `connection`, or None if it cannot be taken over."""
+    """Return the asyncio transport of `connection`, or None if it cannot be used directly."""
     connection_class = type(connection)
     is_unpatched = all(
         getattr(connection_class, name) is getattr(Connection, name) for name in _IO_METHODS
@@ -32,7 +34,8 @@ def get_raw_transport(connection: Connection) -> asyncio.Transport | None:
 class StreamTransport:
     """A fallback transport that runs a reader task and a writer task on redis-py's streams.
 
-    The write queue holds only the multiplexer's pending requests, which bounds its size.
+    The write queue has no size limit of its own. It is still bounded, because it only holds
+    requests that are pending in the multiplexer.
     """
 
     def __init__(

@@ -1,4 +1,7 @@
-"""Turn the facts about one server into findings. Does no I/O, so tests can simulate any fault."""
+"""Evaluate the data collected from one server, and report the findings.
+
+This module performs no I/O, so tests can simulate any fault by passing in made-up data.
+"""
 
 from __future__ import annotations
 
@@ -22,16 +25,19 @@ _MAX_KEYS_SHOWN: Final = 3
 
 
 MAX_CLOCK_OFFSET_S: Final = 1.0
-"""A larger difference between two clocks is reported."""
+"""Two clocks that differ by more than this many seconds are reported as a problem."""
 
-_CLOCK_STEP_THRESHOLD_S: Final = 0.1  # More than slewing can move a clock during one run.
-_MAX_REPLICA_LAG_S: Final = 5.0  # Replicas report every second.
+# If the clock offset changes by more than this during the checks, the clock has jumped. Gradual
+# adjustment by NTP cannot move a clock this far in so short a time.
+_CLOCK_STEP_THRESHOLD_S: Final = 0.1
+# A healthy replica contacts its primary every second, so its lag stays well below this limit.
+_MAX_REPLICA_LAG_S: Final = 5.0
 _WARNING_RATIO: Final = 0.9
 _SLOWLOG_WINDOW_S: Final = 3600.0
 _MIN_PUBSUB_BUFFER_BYTES: Final = 1 << 20
 _CLUSTER_SLOTS: Final = 16384
 
-# The information that is missing if each command is unavailable.
+# Maps each command to the topics that cannot be checked if that command is unavailable.
 _PROBE_PURPOSES: Final = {
     "INFO": "memory, persistence, replicas, connections",
     "CONFIG GET": "fsync policy, min-replicas-to-write, limits and timeouts",
@@ -55,9 +61,10 @@ def run_checks(
     """Run all checks on the facts about one server.
 
     Args:
-        facts: The collected facts.
-        config: The lock settings to evaluate them against.
-        is_quorum_node: Whether the server is part of a quorum, which has no queue or failover.
+        facts: The data collected from the server.
+        config: The lock settings to evaluate the data against.
+        is_quorum_node: Whether the server is a Redlock node. If so, the checks for notifications
+            and failover are skipped, because Redlock uses neither.
     """
     checks = [
         _check_server(facts),
@@ -82,7 +89,8 @@ def run_checks(
     return [Observation(finding_id, text, facts.address) for finding_id, text in results]
 
 
-# Each check yields `(finding ID, text)` pairs. A check that passes uses its own name as the ID.
+# Each check yields `(finding ID, text)` pairs. If a check finds no problem, the ID is the name of
+# the check, such as "memory".
 _CheckResults = Iterator[tuple[str, str]]
 
 
@@ -225,7 +233,8 @@ def _check_clock(facts: ServerFacts) -> _CheckResults:
         direction = "ahead of" if offset_s > 0 else "behind"
         yield "clock-offset", f"{abs(offset_s):.1f} s {direction} the local clock"
     else:
-        # An offset smaller than the measurement's uncertainty would be noise.
+        # Never report an offset smaller than the measurement error, because it would be
+        # meaningless.
         yield (
             "clock",
             f"within {format_seconds(max(abs(offset_s), uncertainty_s))} of the local clock",

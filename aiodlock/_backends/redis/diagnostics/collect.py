@@ -1,6 +1,7 @@
-"""Collect the facts about one server within a bounded time.
+"""Collect the information that `aiodlock doctor` needs from one server, within a time limit.
 
-Changes no settings. The only write is to one key with a random name, which is deleted again.
+This module does not change any server settings. It writes only one key, which has a random name and
+is deleted afterward.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ from .facts import (
     parse_replicas,
 )
 
-# Each measurement stops at its sample limit or after `_SAMPLING_TIMEOUT_S`.
+# Each measurement ends when it has the maximum number of samples given below, or after
+# `_SAMPLING_TIMEOUT_S`.
 _MAX_LATENCY_SAMPLES: Final = 30
 _MAX_CLOCK_SAMPLES: Final = 5  # The sample with the shortest round trip is used.
 _MAX_MESSAGE_SAMPLES: Final = 5
@@ -50,8 +52,8 @@ wall_clock = time.time
 
 _SLOWLOG_ENTRIES = 64
 
-# Requested individually, because Redis 6.2 accepts only one parameter per command, and
-# `CONFIG GET *` would also return passwords.
+# These settings are requested one at a time, because Redis 6.2 accepts only one parameter per
+# CONFIG GET. `CONFIG GET *` is avoided because its reply would include passwords.
 _CONFIG_PARAMETERS: Final = (
     *("maxmemory", "maxmemory-policy", "appendfsync", "save", "maxclients", "timeout"),
     *("min-replicas-to-write", "min-replicas-max-lag", "client-output-buffer-limit"),
@@ -60,15 +62,17 @@ _CONFIG_PARAMETERS: Final = (
 
 
 async def collect_facts(url: str, config: DiagnosticsConfig) -> ServerFacts:
-    """Return the available facts about the server at `url`. Errors are recorded, not raised.
+    """Collect and return information about the server at `url`.
 
-    Takes at most `PROBE_TIMEOUT_S` plus one request timeout.
+    Errors are recorded in the result instead of raised. This takes at most `PROBE_TIMEOUT_S` plus
+    one request timeout.
     """
     facts = ServerFacts(redact_redis_url(url))
     probe = ProbeConnection(url, config, facts)
     try:
-        # Both this timeout and the probe's own deadline are needed: a server may send a reply very
-        # slowly, and redis-py occasionally swallows cancellation on Python 3.11.
+        # There are two time limits. This timeout interrupts a reply that the server sends very
+        # slowly. `ProbeConnection` also checks a deadline before each command, because redis-py on
+        # Python 3.11 occasionally swallows the cancellation from this timeout.
         async with asyncio.timeout(PROBE_TIMEOUT_S + config.request_timeout):
             await _run_probes(probe)
     except (ProbeTimeoutError, TimeoutError):
@@ -125,7 +129,7 @@ async def _collect_permissions(probe: ProbeConnection) -> None:
 
 
 def classify_error(error: BaseException, *, has_responded: bool) -> tuple[FailureReason, str]:
-    """Return the finding ID and the message for a redis-py error that ended the probe."""
+    """Return the finding ID and the message for a redis-py error that stopped the checks."""
     message = format_server_error(error)
     if isinstance(error, BusyLoadingError):
         return "loading", message
@@ -139,7 +143,8 @@ def classify_error(error: BaseException, *, has_responded: bool) -> tuple[Failur
         return "login", message
     if "CERTIFICATE_VERIFY_FAILED" in message:
         return "certificate", message
-    # A TLS port may close the connection immediately, and an HTTP server sends an invalid reply.
+    # Detect a port that does not speak plain Redis. A TLS port may close the connection
+    # immediately, and an HTTP server sends a reply that is not valid in the Redis protocol.
     is_protocol_error = (
         isinstance(error, InvalidResponse) or "closed by server" in message or "SSL" in message
     )
@@ -149,14 +154,14 @@ def classify_error(error: BaseException, *, has_responded: bool) -> tuple[Failur
 
 
 async def _ping(probe: ProbeConnection) -> None:
-    """Log in and ping the server. Raise any error that would also affect all later commands."""
+    """Log in and ping the server. Raise an error only if later commands would fail too."""
     await probe.log_in()
     try:
         await probe.redis.execute_command("PING")  # type: ignore[no-untyped-call]
     except ResponseError as error:
         if str(error).startswith("BUSY "):
             raise
-        # This user may not run PING, which locks do not need.
+        # The user is not allowed to run PING. Ignore that, because locks do not need PING.
     probe.has_responded = True
 
 
@@ -167,7 +172,8 @@ async def _collect_info(probe: ProbeConnection) -> None:
         facts.info = parse_info(reply)
         facts.replicas = parse_replicas(facts.info)
     elif hello_reply := await probe.execute("HELLO", "HELLO"):
-        # ACLs cannot deny HELLO, and its reply includes the version, mode and role.
+        # INFO was rejected, so fall back to HELLO. ACLs cannot deny HELLO, and its reply includes
+        # the server's version, mode and role.
         facts.info = _parse_hello(hello_reply)
     facts.unavailable.pop("HELLO", None)
 

@@ -1,4 +1,7 @@
-"""The connection that `aiodlock doctor` uses, with unparsed replies and a deadline."""
+"""The connection through which `aiodlock doctor` queries a server.
+
+It returns replies without redis-py's usual parsing, and limits the total time spent on the server.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +19,17 @@ from ..compat import NO_DRIVER_INFO_OPTIONS
 from .facts import ServerFacts, format_server_error
 
 PROBE_TIMEOUT_S: Final = 15.0
-"""No command starts after this time. The last one may take one more request timeout."""
+"""The time limit for checking one server.
+
+No command is started after this time. A command that is already running may take up to one more
+request timeout.
+"""
 
 
 class ProbeConnection:
-    """A connection to one server that records rejected commands in `facts`.
+    """A connection for running diagnostic commands on one server.
+
+    If the server rejects a command, the error is recorded in `facts`.
 
     Raises:
         RedisError, OSError: The connection failed.
@@ -31,7 +40,7 @@ class ProbeConnection:
         self._url = url
         self.config = config
         self.facts = facts
-        # Subscriptions use a separate connection, as they do for locks.
+        # Use a separate connection for Pub/Sub, as a lock client does.
         self.redis, self.subscriber = self._create_clients()
         self.has_responded = False
         self._deadline = time.monotonic() + PROBE_TIMEOUT_S
@@ -48,10 +57,11 @@ class ProbeConnection:
         )
 
     async def log_in(self) -> None:
-        """Log in with the same settings as a lock client, then open the probe's connection.
+        """Check that a lock client could log in, then open the connection for the diagnostics.
 
-        If the server has no password but the URL does, the lock client's handshake may succeed
-        while the probe's RESP2 handshake fails. The probe then reconnects without credentials.
+        The diagnostic connection always uses RESP2. If the URL has a password but the server does
+        not require one, a RESP2 login fails even though the lock client's login may succeed. In
+        that case, this method reconnects without credentials.
         """
         lock_redis = Redis.from_url(self._url)
         _set_timeouts(lock_redis, self.config.request_timeout)
@@ -66,14 +76,18 @@ class ProbeConnection:
 
     @contextlib.contextmanager
     def record_parse_errors(self, label: str) -> Iterator[None]:
-        """Record an error under `label` if the block fails to parse a reply."""
+        """Catch errors from parsing a reply, and record them in `facts.unavailable[label]`."""
         try:
             yield
         except (AttributeError, LookupError, TypeError, ValueError) as error:
             self.facts.unavailable[label] = f"unexpected response: {error}"
 
     async def execute(self, label: str, *command: str | int) -> Any:
-        """Return the reply to `command`, or record its error under `label` and return None."""
+        """Run `command` and return its reply.
+
+        If the server rejects the command, record the error in `facts.unavailable[label]` and return
+        None.
+        """
         self.check_deadline()
         try:
             return await self.redis.execute_command(*command)  # type: ignore[no-untyped-call]
@@ -104,7 +118,8 @@ class ProbeTimeoutError(Exception):
 def _create_probe_client(url: str, request_timeout: float, **credentials: None) -> Redis:
     redis = Redis.from_url(url)
     _set_timeouts(redis, request_timeout)
-    # Override the URL's options, so that any bytes can be decoded and encoded without loss.
+    # Override the encoding options in the URL, so that keys and values that are not valid UTF-8 can
+    # be read and sent back unchanged.
     redis.connection_pool.connection_kwargs.update(
         decode_responses=True,
         encoding="utf-8",
@@ -126,7 +141,7 @@ def _set_timeouts(redis: Redis, request_timeout: float) -> None:
 
 
 async def _connect(redis: Redis) -> None:
-    """Open a connection without running a command, so that only the handshake can fail."""
+    """Open a connection without running a command, so that only connecting or login can fail."""
     pool = redis.connection_pool
     await pool.release(await pool.get_connection())  # type: ignore[no-untyped-call]
 

@@ -20,7 +20,11 @@ FailureReason = Literal[
 
 @dataclass(frozen=True, slots=True)
 class ClockOffset:
-    """How far the server's clock is ahead of the local clock, and the uncertainty, in seconds."""
+    """The offset of the server's clock from the local clock.
+
+    `offset_s` is positive if the server is ahead, and `uncertainty_s` is the maximum measurement
+    error. Both are in seconds.
+    """
 
     offset_s: float
     uncertainty_s: float
@@ -37,7 +41,7 @@ class SlowCommand:
 
 @dataclass(slots=True)
 class KeyScanResult:
-    """The suspicious keys under the prefix, grouped by problem.
+    """The leftover and invalid keys under aiodlock's key prefix, grouped by problem.
 
     Attributes:
         key_count: The number of keys checked.
@@ -60,7 +64,9 @@ class KeyScanResult:
 
 @dataclass(slots=True)
 class ServerFacts:
-    """The data collected from one server. `unavailable` explains any missing values.
+    """The data collected from one server.
+
+    If a value could not be collected, the `unavailable` attribute gives the reason.
 
     Attributes:
         address: The server's URL without credentials.
@@ -120,7 +126,10 @@ class ServerFacts:
 
     @property
     def mode(self) -> str:
-        """The server mode: standalone, cluster or sentinel. Valkey uses a different field name."""
+        """The server mode: standalone, cluster or sentinel.
+
+        Redis reports the mode in the `INFO` field `redis_mode`, and Valkey in `server_mode`.
+        """
         return self.info.get("redis_mode") or self.info.get("server_mode", "")
 
 

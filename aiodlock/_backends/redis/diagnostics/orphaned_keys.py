@@ -1,4 +1,7 @@
-"""Find leftover and invalid keys under the prefix, using a bounded SCAN."""
+"""Find leftover and invalid keys under aiodlock's key prefix.
+
+The scan is limited in duration and in the number of keys that it examines.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +17,19 @@ if TYPE_CHECKING:
 
     from .connection import ProbeConnection
 
-_SCAN_COUNT: Final = 500  # Each call takes about 0.1 ms on the server.
+# The COUNT argument for SCAN. With this value, each call blocks the server for about 0.1 ms.
+_SCAN_COUNT: Final = 500
 _MAX_SCAN_CALLS: Final = 2000
 _SCAN_TIMEOUT_S: Final = 3.0
 _MAX_KEYS: Final = 2000
-_MAX_VALUE_BYTES: Final = 255  # Longer than any lock value that aiodlock writes.
+# How much of a lock's value to read. Every value that aiodlock writes is shorter than this.
+_MAX_VALUE_BYTES: Final = 255
 _MAX_QUEUES: Final = 50
 _MAX_WAITERS: Final = 100
 
-# The valid types for each key suffix.
+# The Redis data types that a key may have, by the suffix of the key's name.
 _TYPES_BY_SUFFIX: Final = {
-    "": ("string", "zset"),  # An exclusive lock or a shared lock.
+    "": ("string", "zset"),  # A string for an exclusive lock, a zset for a shared lock.
     ":fence": ("string",),
     ":queue": ("zset",),
     ":alive": ("zset",),
@@ -34,7 +39,10 @@ _TYPES_BY_SUFFIX: Final = {
 
 
 async def find_orphaned_keys(probe: ProbeConnection) -> None:
-    """Store suspicious keys in `probe.facts.key_scan`, unless the user may not scan."""
+    """Scan for leftover and invalid keys, and store the result in `probe.facts.key_scan`.
+
+    Nothing is stored if the server rejects the commands that the scan needs.
+    """
     scanned = await _scan_keys(probe)
     if scanned is None:
         return
@@ -51,7 +59,10 @@ async def find_orphaned_keys(probe: ProbeConnection) -> None:
 
 
 async def _scan_keys(probe: ProbeConnection) -> tuple[list[str], bool] | None:
-    """Return the keys under the prefix and whether the scan completed, or None if denied."""
+    """Return the keys under the prefix, and whether the scan found all of them.
+
+    Return None if the server rejects SCAN.
+    """
     pattern = escape_glob(probe.config.prefix) + "*"
     keys: set[str] = set()  # SCAN may return duplicates.
     cursor, deadline = "0", time.monotonic() + _SCAN_TIMEOUT_S
@@ -101,7 +112,7 @@ async def _classify_keys(
 async def _find_foreign_locks(
     probe: ProbeConnection, lock_keys: Sequence[str], result: KeyScanResult
 ) -> None:
-    # Use GETRANGE, because another library's value may be arbitrarily long.
+    # Read only the start of each value, because a value from another library may be very long.
     values: list[Any] = []
     if lock_keys:
         values = await probe.execute_many(
@@ -129,5 +140,6 @@ async def _is_dead_queue(probe: ProbeConnection, queue: str) -> bool:
         return False
     now_ms = int(server_time[0]) * 1000 + int(server_time[1]) // 1000
     scores = await probe.execute_many(*(("ZSCORE", f"{lock}:alive", waiter) for waiter in waiters))
-    # A waiter without a heartbeat entry may be alive. The next poll by any waiter creates one.
+    # A waiter that has no expiry time in the `alive` key may still be running, so it does not count
+    # as expired. A later poll will give it an expiry time.
     return all(isinstance(score, str) and float(score) < now_ms for score in scores)

@@ -25,11 +25,14 @@ if TYPE_CHECKING:
 _INSPECT_SCRIPT: Final = LuaScript("inspect")
 _INSPECT_SHA: Final = compute_sha1(_INSPECT_SCRIPT.source)
 _INSPECT_ARGS: Final = ("5", *["key"] * 5, "0")
-# In a cluster of typical size, at least one of this many random keys is in a slot of this node.
+# On a cluster, the test key must be in a hash slot that this node serves. In a cluster of typical
+# size, trying this many random keys is enough to find such a key.
 _CANDIDATE_KEY_COUNT: Final = 256
-_PROBE_KEY_TTL_MS: Final = 5000  # Removes the key if the process exits before deleting it.
+# The test key has a TTL, so that it expires if the process exits before deleting it.
+_PROBE_KEY_TTL_MS: Final = 5000
 
-# These commands have no effect on a key that does not exist. XX only updates existing entries.
+# These commands change nothing when the key does not exist. The XX option makes SET and ZADD update
+# only existing entries.
 _REQUIRED_COMMANDS: Final[tuple[tuple[str, ...], ...]] = (
     ("EXISTS", "key"),
     ("GET", "key"),
@@ -57,7 +60,8 @@ async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
     """Record the missing permissions, and whether the server accepts a write.
 
     Returns:
-        The command for measuring latency: a read-only lock script if possible, otherwise PING.
+        The command to use for measuring latency. This is a read-only lock script if the server can
+        run it, and otherwise PING.
     """
     facts = probe.facts
     key, is_local = await _pick_probe_key(probe)
@@ -77,7 +81,10 @@ async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
 
 
 async def _pick_probe_key(probe: ProbeConnection) -> tuple[str, bool]:
-    """Return an unused key, and whether this node serves its slot. Such a key is preferred."""
+    """Return an unused key, and whether this server is responsible for that key.
+
+    On a cluster, try to find a key in a hash slot that this node serves.
+    """
     candidate_names = [f"doctor:{tokens.generate_client_id()}" for _ in range(_CANDIDATE_KEY_COUNT)]
     keys = [build_keys(probe.config.prefix, name).lock for name in candidate_names]
     if not probe.facts.is_clustered:
@@ -100,7 +107,8 @@ def _find_denied_rules(
         if not isinstance(translate_error(reply, ""), NotAllowedError):
             continue
         message = str(reply)
-        # Ignore denials from inside the script, because those commands are also checked directly.
+        # Ignore an error about a command that the script calls, because each of those commands is
+        # also tested on its own.
         if command[0].startswith("EVAL") and command[0].lower() not in message.lower():
             continue
         denied[_get_acl_rule(command, message, prefix)] = message
@@ -110,7 +118,10 @@ def _find_denied_rules(
 def _record_failures(
     probe: ProbeConnection, commands: list[tuple[str, ...]], replies: list[Any]
 ) -> None:
-    """Record commands that are permitted but fail, as on a proxy that does not support them."""
+    """Record the commands that fail for a reason other than missing permissions.
+
+    For example, a proxy may not support them.
+    """
     failed: dict[str, list[str]] = {}
     for command, reply in zip(commands, replies, strict=True):
         if isinstance(reply, Exception) and not isinstance(

@@ -1,4 +1,4 @@
-"""Check whether several servers form a sound quorum. Does no I/O."""
+"""Check whether a set of servers is suitable for Redlock. This module performs no I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from .facts import ServerFacts
 
 
 def run_quorum_checks(nodes: Sequence[ServerFacts]) -> list[Observation]:
-    """Report anything that prevents `nodes` from being a quorum of independent servers."""
+    """Return the problems that make `nodes` unsuitable as a Redlock quorum.
+
+    If there are none, return one finding that says how many nodes can fail.
+    """
     checks = (_check_availability, _check_node_count, _check_independence, _check_topology)
     findings = [
         Observation(finding_id, text, "") for check in checks for finding_id, text in check(nodes)
@@ -73,7 +76,10 @@ def _compute_clock_skew(first: ServerFacts, second: ServerFacts) -> float:
 
 
 def has_reachable_majority(nodes: Sequence[ServerFacts]) -> bool:
-    """Return whether a majority of the nodes responded as a Redis server, even with an error."""
+    """Return whether a majority of the nodes are reachable Redis servers.
+
+    A node that replied with an error, such as a failed login, counts as reachable.
+    """
     unreachable = sum(
         node.failure is not None and node.failure[0] in ("unreachable", "not-redis", "certificate")
         for node in nodes

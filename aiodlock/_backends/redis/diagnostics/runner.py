@@ -16,12 +16,14 @@ from .quorum_checks import has_reachable_majority, run_quorum_checks
 async def diagnose(
     servers: Sequence[RedisServer], *, ttl: float, prefix: str, request_timeout: float
 ) -> Diagnosis:
-    """Probe all servers concurrently, for at most `PROBE_TIMEOUT_S` plus `request_timeout`.
+    """Check all servers concurrently, and return the findings.
 
-    The probes open their own connections, so that they can explain a failed login.
+    This takes at most `PROBE_TIMEOUT_S` plus `request_timeout` seconds.
+
+    The checks open their own connections, so that they can report why a login fails.
 
     Raises:
-        ValueError: A server was given as a client instead of a URL.
+        ValueError: The lock client was created from a redis-py client instead of a URL.
     """
     urls = [server.url for server in servers if server.url is not None]
     if len(urls) < len(servers):

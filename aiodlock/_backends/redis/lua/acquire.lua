@@ -1,14 +1,16 @@
--- Acquire an exclusive lock, or join its queue, or refresh the caller's queue entry. Idempotent.
+-- Acquire an exclusive lock. If the lock is not available, add the caller to the queue of waiters,
+-- or keep the caller's existing queue entry from expiring. The script is safe to run more than
+-- once.
 --
 -- KEYS[1]  lock (string): "<owner token>/<fencing token>"
 -- KEYS[2]  fence (string): the last fencing token; expires after one day (86400 s)
 -- KEYS[3]  queue (zset): owner tokens of the waiters, scored by arrival time in microseconds
 -- KEYS[4]  alive (zset): owner tokens of the waiters, scored by the time in ms at which they expire
---          unless they poll again. Also holds tombstones, "!<owner token>", which reject delayed
---          requests of an acquisition that was already released.
+--          unless they poll again. Also holds tombstones. A tombstone, "!<owner token>", marks an
+--          acquisition as released, so that an acquire request that arrives late is rejected.
 -- ARGV[1]  owner token: "<label>:<client ID>:<number>"
 -- ARGV[2]  lock TTL in ms
--- ARGV[3]  waiter TTL in ms, or 0 to not join the queue
+-- ARGV[3]  TTL of the caller's queue entry in ms, or 0 to not join the queue
 -- ARGV[4]  channel prefix; each client subscribes to this prefix followed by its client ID
 --
 -- Returns:
@@ -19,7 +21,7 @@
 --   {0, "", -2, queue position, number of waiters}
 --       The lock is free, but more waiters have expired than one call removes. Poll again.
 --   {-1}
---       The acquisition has a tombstone.
+--       The acquisition was already released (it has a tombstone).
 --   WRONGTYPE error
 --       The name is in use as a read-write lock or a semaphore.
 
@@ -47,8 +49,8 @@ end
 
 local value = redis.call('GET', KEYS[1])
 
--- The caller already holds the lock, because a release handed it off to the caller or an earlier
--- reply was lost. Confirm the grant and set the full TTL.
+-- The caller may already hold the lock: the previous holder handed the lock off to the caller, or
+-- the reply to an earlier request was lost. In that case, report success and set the full TTL.
 if value and string.sub(value, 1, #token + 1) == token .. '/' then
   redis.call('ZREM', KEYS[3], token)
   redis.call('ZREM', KEYS[4], token)
@@ -79,9 +81,12 @@ local function set_waiter_deadline(member, deadline_ms)
   redis.call('ZADD', KEYS[4], string.format('%.0f', deadline_ms), member)
 end
 
--- Return the first live waiter and its deadline in ms, removing the expired waiters ahead of it.
--- A script blocks the server, so after 50 removals return the next waiter even if it has expired.
--- A deadline that is missing (evicted) or over 6000 ms away (the clock was set back) is reset.
+-- Return the first waiter that has not expired, and its deadline in ms. Remove the expired waiters
+-- ahead of it. Scripts block the server, so stop after 50 removals and return the next waiter even
+-- if that waiter has expired too.
+--
+-- Reset a waiter's deadline to 6000 ms from now if the deadline is missing (Redis evicted the key)
+-- or is further away than that (the server's clock was set back).
 local function first_live_waiter()
   for n = 0, 50 do
     local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]
@@ -101,8 +106,9 @@ local function first_live_waiter()
   end
 end
 
--- Remove up to 50 expired entries of `alive` that are not in the queue: old tombstones and
--- leftovers of an evicted queue. An expired waiter behind the first keeps its position, as it may
+-- Clean up the `alive` set by checking up to 50 expired entries and removing those that are not in
+-- the queue. These are old tombstones, or waiters from a queue that Redis evicted. An expired
+-- waiter that is still in the queue keeps its position until it reaches the front, because it may
 -- just be slow.
 local function purge_stale_entries()
   for _, member in ipairs(redis.call('ZRANGEBYSCORE', KEYS[4], '-inf', now_ms, 'LIMIT', 0, 50)) do
@@ -112,14 +118,16 @@ local function purge_stale_entries()
   end
 end
 
--- Give `alive` a TTL of at least 12 s. Never shorten the TTL, because tombstones need a longer one.
+-- Give the `alive` key a TTL of at least 12 s. Never shorten the TTL, because the key may also hold
+-- tombstones (markers of released acquisitions), which must last for 60 s.
 local function extend_alive_ttl()
   if redis.call('PTTL', KEYS[4]) < 12000 then
     redis.call('PEXPIRE', KEYS[4], 12000)
   end
 end
 
--- Refresh the caller's deadline first, so that the caller is not removed as an expired waiter.
+-- Renew the caller's queue entry first. Otherwise, the next step could remove the caller as an
+-- expired waiter.
 if waiter_ttl_ms > 0 then
   set_waiter_deadline(token, now_ms + waiter_ttl_ms)
 end

@@ -1,7 +1,8 @@
--- Adopt a lease that was handed over with a ticket. Never acquires a free lock.
+-- Take over a lease that its previous holder handed over. The caller must present the ticket that
+-- hand_over.lua stored in the lock key. This script never acquires a free lock.
 --
--- If the lock holds a value other than the ticket, continue with acquire.lua, which detects whether
--- an earlier attempt of this call has already adopted the lease.
+-- If the lock key holds a value other than the ticket, an earlier attempt of this call may already
+-- have adopted the lease. The script then continues with acquire.lua, which detects that case.
 --
 -- KEYS[1..4]  as in acquire.lua
 -- ARGV[1..4]  as in acquire.lua

@@ -1,13 +1,14 @@
 -- Extend a lock on one node of a quorum, and store the fencing token that the quorum agreed on.
 --
--- Without this step, the largest fencing token of a later majority could be smaller than one that
--- an earlier majority issued. Never shortens the TTL.
+-- Each node generates its own fencing tokens. Storing the agreed token on a majority of the nodes
+-- ensures that the next holder gets a larger one, whichever majority grants it the lock. This
+-- script never shortens the TTL.
 --
 -- KEYS[1]  lock (string)
 -- KEYS[2]  fence (string)
 -- ARGV[1]  owner token
 -- ARGV[2]  TTL in ms
--- ARGV[3]  agreed fencing token, or 0 to keep the node's own (a quorum without fencing)
+-- ARGV[3]  the agreed fencing token, or 0 to keep the node's own token if fencing is disabled
 --
 -- Returns:
 --   {1, remaining ms}       Confirmed.
@@ -21,7 +22,8 @@ end
 
 -- Write only values that change, because a server that is out of memory rejects every SET.
 if ARGV[3] ~= '0' then
-  -- Never lower the fence key. It expires after one day (86400 s).
+  -- The fence key stores the last fencing token for one day (86400 s). Its value must never
+  -- decrease.
   if (tonumber(redis.call('GET', KEYS[2]) or 0) or 0) < tonumber(ARGV[3]) then
     redis.call('SET', KEYS[2], ARGV[3], 'EX', 86400)
   end

@@ -1,7 +1,8 @@
 -- Delete the lock if the caller holds it, without touching any other key.
 --
--- Used instead of release.lua while a cluster migrates the slot and rejects multi-key scripts.
--- Waiters are not notified; they find the lock free at their next poll.
+-- While Redis Cluster moves the lock's hash slot to another node, it can reject scripts that use
+-- several keys. The client then runs this script instead of release.lua. Waiters are not notified,
+-- so they find the lock free at their next poll.
 --
 -- KEYS[1]  lock (string)
 -- ARGV[1]  owner token

@@ -1,7 +1,9 @@
--- Extend one or more locks, each only if it still has the expected value. Never shortens a TTL.
+-- Extend one or more locks. A lock is extended only if its key still has the expected value, and
+-- its TTL is never shortened.
 --
--- Uses only one key per lock, because a cluster that is migrating a slot rejects multi-key scripts
--- if some of the keys do not exist. Locks are batched only when all keys are on one server.
+-- The script uses only one key per lock. While Redis Cluster moves a hash slot to another node, it
+-- rejects a script with several keys if some of those keys do not exist. The client passes several
+-- locks in one call only if all keys are on one server.
 --
 -- KEYS[n]      lock (string)
 -- ARGV[1]      TTL in ms

@@ -1,6 +1,8 @@
--- Replace a lease with a ticket, so that another process can adopt it (see adopt.lua).
+-- Replace the lock's value with a ticket. Another process that is given the ticket can then take
+-- over the lease (see adopt.lua).
 --
--- The ticket has a new owner token, because the lease's token may have been published in a message.
+-- The ticket contains a new owner token. The old owner token may have been published in a Pub/Sub
+-- notification, so other clients could know it.
 --
 -- KEYS[1]  lock (string)
 -- ARGV[1]  lease value: "<owner token>/<fencing token>"

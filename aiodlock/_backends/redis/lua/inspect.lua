@@ -11,7 +11,7 @@
 --   5. number of waiters
 --   6. number of holders listed below, at most 200
 -- Then three items per holder, in order of expiry:
---   - "<owner token>/<fencing token>", or the value that another library wrote
+--   - "<owner token>/<fencing token>", or the lock value that another library wrote
 --   - remaining ms (-1 if no TTL)
 --   - 1 for a writer that was downgraded to a reader, else 0
 -- Then three items per waiter, in order of arrival:
@@ -43,7 +43,7 @@ if value then
 elseif redis.call('EXISTS', KEYS[1]) == 1 then
   local first_member = safe_read('ZRANGE', KEYS[1], 0, 0)
   if not first_member then
-    -- Use pcall so that users do not need permission for TYPE.
+    -- Use pcall so that the script also works for a Redis user who is not allowed to run TYPE.
     snapshot[3] = redis.pcall('TYPE', KEYS[1]).ok or 'unknown type'
   elseif not string.match(first_member[1], ':%d+[rws]%d*$') then
     snapshot[3] = 'zset'

@@ -1,7 +1,8 @@
--- Check that the user may run the commands that the other scripts need. Changes no data.
+-- Check that the Redis user may run every command that the other scripts need. This script changes
+-- no data.
 --
--- A client that lacks a permission must not acquire a lock that it then cannot extend, hand off or
--- release.
+-- The client runs this check before its first acquisition. Otherwise, a client with missing
+-- permissions could acquire a lock and then be unable to extend it, hand it off or release it.
 --
 -- KEYS[1]  an unused key in the same slot as the lock
 -- ARGV[1]  the caller's own channel

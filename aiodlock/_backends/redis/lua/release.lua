@@ -1,19 +1,21 @@
--- Release an exclusive lock or leave its queue, and hand a free lock off to the next waiter.
+-- Release an exclusive lock, or remove the caller from the lock's queue. If the lock is then free,
+-- hand it off to the next waiter.
 --
 -- KEYS[1..4]  lock, fence, queue and alive, as in acquire.lua
 -- ARGV[1]     owner token, or the whole value of a lock that another library wrote
--- ARGV[2]     1 to leave a tombstone that rejects delayed requests of this acquisition for 60 s,
---             else 0
+-- ARGV[2]     1 to leave a tombstone, else 0. For 60 s, the tombstone makes the server reject
+--             acquire requests with this owner token that arrive late.
 -- ARGV[3]     channel prefix
--- ARGV[4]     the caller's client ID; its own waiters learn of a hand-off from the reply instead of
---             a message
+-- ARGV[4]     the caller's client ID. If the lock is handed off to a waiter of the same client, the
+--             client learns this from the reply, so no message is published.
 --
 -- Returns:
 --   {1, new lock value or nil}  Released. The value is set if the lock was handed off.
 --   {2, new lock value or nil}  The lock was already free. The value is set if it was handed off.
 --   {0, lock value}             Another owner holds the lock.
 
--- The caller must leave the queue even if the lock key has the wrong type, so defer that error.
+-- If the lock key has the wrong type, save the error and return it later. The caller must be
+-- removed from the queue first.
 local value = redis.pcall('GET', KEYS[1])
 local type_error = type(value) == 'table' and value.err and value
 local token = ARGV[1]
@@ -29,8 +31,8 @@ if ARGV[2] == '0' and redis.call('EXISTS', KEYS[3], KEYS[4]) == 0 then
   return type_error or {value and 0 or 2, value}
 end
 
--- Release the lock even if one of the other keys has the wrong type. No client can queue in that
--- case, so skip the hand-off.
+-- If one of the other keys has the wrong type, release the lock anyway. Skip the hand-off, because
+-- no client can join the queue in that state.
 local last_fencing_token = redis.pcall('GET', KEYS[2])
 for _, reply in ipairs({last_fencing_token, redis.pcall('ZSCORE', KEYS[3], token),
                         redis.pcall('ZSCORE', KEYS[4], token)}) do
@@ -55,13 +57,15 @@ if ARGV[2] == '1' then
     redis.call('PEXPIRE', KEYS[4], 60000)
   end
 end
--- A lock that is already free still goes through the hand-off. The caller may have been the first
--- waiter, and the next waiter would not notice that its turn has come.
+-- Stop here if the key belongs to someone else. If the lock is already free, continue with the
+-- hand-off: the caller may have been the first waiter, and the next waiter must be told that its
+-- turn has come.
 if not is_owned and (value or type_error) then
   return type_error or {0, value}
 end
 
--- Hand off to the first live waiter. A script blocks the server, so remove at most 50 expired ones.
+-- Hand the lock off to the first waiter that has not expired. Scripts block the server, so remove
+-- at most 50 expired waiters while looking for it.
 for _ = 1, 50 do
   local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]
   if not head then
@@ -69,7 +73,8 @@ for _ = 1, 50 do
   end
   local deadline_ms = math.min(
     tonumber(redis.call('ZSCORE', KEYS[4], head) or now_ms + 6000), now_ms + 6000)
-  -- This script cannot grant a shared lock. Such a waiter acquires it at its next poll.
+  -- This waiter wants a read-write lock or a semaphore, which this script cannot grant. The waiter
+  -- will acquire the lock at its next poll.
   if deadline_ms > now_ms and string.match(head, ':%d+[rws]%d*$') then
     break
   end
@@ -80,7 +85,8 @@ for _ = 1, 50 do
       string.format('%.0f', math.max((tonumber(last_fencing_token or 0) or 0) + 1, now_us))
     redis.call('SET', KEYS[2], fencing_str, 'EX', 86400)
     value = head .. '/' .. fencing_str
-    -- The waiter may have died, so the lock lasts at most 6 s until acquire.lua confirms it.
+    -- The waiter may have crashed, so give the lock a TTL of at most 6 s. The waiter sets the full
+    -- TTL when it next runs acquire.lua.
     redis.call('SET', KEYS[1], value, 'PX', string.format('%.0f', deadline_ms - now_ms))
     local client_id = string.match(head, '^[^:]*:([^:]*)')
     if client_id ~= ARGV[4] then
@@ -92,8 +98,8 @@ for _ = 1, 50 do
 end
 
 redis.call('DEL', KEYS[1])
--- If waiters remain, the next poll continues the work. Wake the newest waiter, which is the most
--- likely to be alive.
+-- If the queue is not empty, the next waiter that polls will finish the hand-off. Wake the newest
+-- waiter so that it polls now, because it is the least likely to have crashed.
 local newest = redis.call('ZRANGE', KEYS[3], -1, -1)[1]
 if newest then
   local client_id = string.match(newest, '^[^:]*:([^:]*)')

@@ -1,8 +1,8 @@
 -- Release a lease and start a cooldown, during which no client can acquire the lock.
 --
--- The owner token is replaced with a cooldown token that belongs to no acquisition, so retried or
--- delayed requests cannot change the lock. There is no hand-off and the queue is unchanged: waiters
--- find the lock free when they poll after the cooldown.
+-- The script replaces the owner token in the lock key with a cooldown token. No acquisition uses
+-- that token, so a retried or delayed request cannot change the lock. The lock is not handed off
+-- and the queue is not changed. Waiters find the lock free when they poll after the cooldown.
 --
 -- KEYS[1]  lock (string)
 -- KEYS[2]  alive (zset), optional. If given, leave a tombstone that rejects delayed requests of
@@ -16,7 +16,8 @@
 --   {2, nil}         The lock was already free.
 --   {0, lock value}  The lock has another owner or is already in cooldown. It was not changed.
 
--- The tombstone must be written even if the lock key has the wrong type, so defer that error.
+-- If the lock key has the wrong type, save the error and return it later. The tombstone, which
+-- rejects late acquire requests, must be written first.
 local value = redis.pcall('GET', KEYS[1])
 local owner_prefix = ARGV[1] .. '/'
 
@@ -39,6 +40,7 @@ if string.sub(value, 1, #owner_prefix) ~= owner_prefix then
   return {0, value}
 end
 redis.call('PEXPIRE', KEYS[1], ARGV[3])
--- Use pcall because a server that is out of memory rejects SET. The TTL is already correct.
+-- Use pcall because a server that is out of memory rejects SET. The cooldown still applies in that
+-- case, because PEXPIRE has already set the TTL.
 redis.pcall('SET', KEYS[1], ARGV[2] .. string.sub(value, #owner_prefix), 'KEEPTTL')
 return {1, false}

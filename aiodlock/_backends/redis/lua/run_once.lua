@@ -4,8 +4,8 @@
 -- KEYS[5]     result (string)
 -- ARGV[1..4]  as in acquire.lua
 --
--- Returns {3, result} and removes the caller from the queue if a result is cached. Otherwise
--- returns the same replies as acquire.lua.
+-- If a result is cached, the script removes the caller from the queue and returns {3, result}.
+-- Otherwise, it returns the same replies as acquire.lua.
 
 local result = redis.call('GET', KEYS[5])
 if result then

@@ -1,9 +1,11 @@
--- Acquire a read-write lock or semaphore, or join its queue, or refresh the caller's queue entry.
--- Idempotent.
+-- Acquire a read-write lock or a semaphore. If it is not available, add the caller to the queue of
+-- waiters, or keep the caller's existing queue entry from expiring. The script is safe to run more
+-- than once.
 --
--- The suffix of an owner token sets a limit on the number of holders: "r" (reader) has no limit,
--- "w" (writer) has 1, and "s<N>" (semaphore) has N. A caller is admitted if one more holder would
--- exceed neither its own limit nor that of any current holder.
+-- Each owner token ends in a suffix that says how many holders its owner allows at once: any number
+-- for "r" (a reader), one for "w" (a writer), and N for "s<N>" (a semaphore with N permits). The
+-- caller gets the lock if the new number of holders is allowed by the caller and by every current
+-- holder.
 --
 -- KEYS[1]     lock (zset): owner tokens of the holders, scored by expiry time in ms
 -- KEYS[2..4]  fence, queue and alive, as in acquire.lua
@@ -22,11 +24,11 @@
 --       Not acquired. The value and the time describe the holder that expires first. The position
 --       is 0 for the first waiter and -1 if the caller is not queued.
 --   {0, "", -2, queue position, number of waiters}
---       The call reached its work limit. Poll again.
+--       There were more holders or waiters to process than one call handles. Poll again.
 --   {-1}
---       The acquisition has a tombstone.
+--       The acquisition was already released (it has a tombstone).
 --   WRONGTYPE error
---       The name is in use as another type of lock, or holds other data.
+--       The name is in use as another type of lock, or its key holds other data.
 
 -- Fast path: there are no holders, waiters or tombstones.
 if redis.call('EXISTS', KEYS[1], KEYS[3], KEYS[4], KEYS[5]) == 0 then
@@ -69,8 +71,8 @@ local time = redis.call('TIME')
 local now_us = time[1] * 1000000 + time[2]
 local now_ms = math.floor(now_us / 1000)
 
--- The caller already holds the lock, because a release handed it off to the caller or an earlier
--- reply was lost. Confirm the grant and set the full TTL.
+-- The caller may already hold the lock: a previous holder handed the lock off to the caller, or the
+-- reply to an earlier request was lost. In that case, report success and set the full TTL.
 if expires_at_ms and stored_fencing_str and tonumber(expires_at_ms) > now_ms then
   redis.call('ZREM', KEYS[3], token)
   redis.call('ZREM', KEYS[4], token)
@@ -87,7 +89,9 @@ if expires_at_ms and stored_fencing_str and tonumber(expires_at_ms) > now_ms the
   return {1, tonumber(stored_fencing_str), remaining_ms, 1}
 end
 if expires_at_ms and not stored_fencing_str then
-  redis.call('ZREM', KEYS[1], token)  -- `grants` was evicted, so the fencing token is unknown.
+  -- Redis evicted the `grants` key, so the caller's fencing token is lost. Remove the caller from
+  -- the holders, so that it acquires the lock again with a new token.
+  redis.call('ZREM', KEYS[1], token)
 end
 
 -- include shared_admit
@@ -100,7 +104,8 @@ if max_holders == 0 then
   return wrong_type_error()
 end
 
--- Refresh the caller's deadline first, so that the caller is not removed as an expired waiter.
+-- Renew the caller's queue entry first. Otherwise, the next step could remove the caller as an
+-- expired waiter.
 if queue_score and waiter_ttl_ms > 0 then
   set_waiter_deadline(token, now_ms + waiter_ttl_ms)
 end
@@ -109,15 +114,17 @@ if is_queue_empty and not own_fencing_str and has_room_for(token) then
   own_fencing_str = add_holder(token, ttl_ms)
 end
 commit_grants()
--- Check the first waiter's lock type only now, so that an expired waiter cannot cause a conflict.
+-- Fail if the first waiter wants a different type of lock. This check comes after the expired
+-- waiters have been removed, so that they cannot cause the error.
 local first_waiter = not is_queue_empty and redis.call('ZRANGE', KEYS[3], 0, 0)[1]
 if first_waiter and not own_fencing_str and not is_truncated
   and max_holders_for(first_waiter) == 0 then
   return wrong_type_error()
 end
 
--- Remove up to 50 expired entries of `alive` that are not in the queue: old tombstones and
--- leftovers of an evicted queue. An expired waiter behind the first keeps its position, as it may
+-- Clean up the `alive` set by checking up to 50 expired entries and removing those that are not in
+-- the queue. These are old tombstones, or waiters from a queue that Redis evicted. An expired
+-- waiter that is still in the queue keeps its position until it reaches the front, because it may
 -- just be slow.
 for _, member in ipairs(redis.call('ZRANGEBYSCORE', KEYS[4], '-inf', now_ms, 'LIMIT', 0, 50)) do
   if not redis.call('ZSCORE', KEYS[3], member) then

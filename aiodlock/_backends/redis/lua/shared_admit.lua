@@ -1,17 +1,19 @@
--- Admission logic that shared_acquire.lua and shared_release.lua include. Not a standalone script.
+-- Code that decides which waiters get a read-write lock or a semaphore. This file is not a
+-- standalone script: shared_acquire.lua and shared_release.lua include it.
 --
--- Removes expired holders, and defines the functions that admit waiters. Uses KEYS[1..5] of the
--- including script, and its locals token, ttl_ms, is_downgraded, last_fencing_token, now_us,
--- now_ms, channel_prefix and own_client_id.
+-- The code removes expired holders, and defines the functions that turn waiters into holders. The
+-- including script must provide KEYS[1..5] and these local variables: token, ttl_ms, is_downgraded,
+-- last_fencing_token, now_us, now_ms, channel_prefix and own_client_id.
 
--- Never remove members from a sorted set that holds something other than owner tokens.
+-- If the members of the sorted set are not owner tokens, the key belongs to another application.
+-- Fail before removing any of its data.
 local first_holder = redis.call('ZRANGE', KEYS[1], 0, 0)[1]
 if first_holder and not string.match(first_holder, ':%d+[rws]%d*$') then
   return redis.error_reply('WRONGTYPE The key holds other data')
 end
 
--- A script blocks the server, so remove at most 50 expired holders. `is_truncated` records that
--- this call reached a work limit and may have left work undone.
+-- Scripts block the server, so remove at most 50 expired holders per call. `is_truncated` is true
+-- if this call hit that limit, or the limit in admit_waiters(), and may have left work undone.
 local expired = redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', now_ms, 'LIMIT', 0, 50)
 local is_truncated = #expired == 50
 for _, member in ipairs(expired) do
@@ -21,8 +23,8 @@ end
 
 local is_semaphore = string.match(token, ':%d+s%d+$') ~= nil
 
--- Return how many holders `member` allows, including itself. Return 0 if it belongs to a different
--- type of lock than the caller.
+-- Return the maximum number of simultaneous holders that the owner token `member` allows, counting
+-- `member` itself. Return 0 if `member` is for a different type of lock than the caller's token.
 local function max_holders_for(member)
   local kind, permits = string.match(member, '([rws])(%d*)$', -11)
   if not kind or (kind == 's') ~= is_semaphore then
@@ -40,15 +42,18 @@ end
 
 local holder_count = redis.call('ZCARD', KEYS[1])
 if holder_count == 0 then
-  redis.call('DEL', KEYS[5])  -- Stale grants remain if the lock key was evicted.
+  -- If Redis evicted the lock key, `grants` still has entries for the old holders.
+  redis.call('DEL', KEYS[5])
 end
 
--- The holder with the lowest limit, and that limit.
+-- `strictest` is the holder that allows the fewest simultaneous holders, and `max_holders` is the
+-- number that it allows.
 local strictest, max_holders = nil, math.huge
 
 local function recompute_limit()
   strictest, max_holders = nil, math.huge
-  -- In a read-write lock, checking one holder is enough, because a writer is always alone.
+  -- For a read-write lock, checking one holder is enough, because a writer is always the only
+  -- holder.
   for _, holder in ipairs(redis.call('ZRANGE', KEYS[1], 0, is_semaphore and -1 or 0)) do
     local limit = max_holders_for(holder)
     if limit < max_holders then
@@ -57,10 +62,13 @@ local function recompute_limit()
   end
 end
 
--- With more than 10 permits held, avoid reading every holder by caching the strictest one in
--- `grants`. The entry is "<" followed by its owner token, and its score is the negated last fencing
--- token. A script version without this cache invalidates the entry whenever it admits a holder,
--- because the last fencing token changes.
+-- Finding the strictest holder (the one that allows the fewest holders) requires reading all
+-- holders. To avoid that, a semaphore with more than 10 holders caches the answer in `grants`, as
+-- the member "<" followed by the owner token.
+--
+-- The score of that member is the last fencing token, negated. The cache is valid only while the
+-- score still matches. This detects a holder that was added without updating the cache, for example
+-- by another version of this script.
 local cache_entry = is_semaphore and holder_count > 10
   and redis.call('ZRANGE', KEYS[5], 0, 0, 'WITHSCORES') or {}
 local uses_cache = cache_entry[1] and tonumber(cache_entry[2]) == -last_fencing_token
@@ -75,7 +83,8 @@ local function has_room_for(member)
   if holder_count >= max_holders_for(member) then
     return false
   end
-  -- The cached holder may have left, in which case the real limit may be higher.
+  -- The limit came from the cache. If the holder that set this limit has since released the lock,
+  -- the real limit may be higher, so compute it again.
   if uses_cache and holder_count >= max_holders
     and not redis.call('ZSCORE', KEYS[1], strictest) then
     uses_cache = false
@@ -107,13 +116,16 @@ end
 
 local function set_waiter_deadline(member, deadline_ms)
   redis.call('ZADD', KEYS[4], string.format('%.0f', deadline_ms), member)
-  if redis.call('PTTL', KEYS[4]) < 12000 then  -- Never shorten the TTL that a tombstone needs.
+  -- Never shorten the key's TTL, because the key may also hold tombstones (markers of released
+  -- acquisitions), which must last for 60 s.
+  if redis.call('PTTL', KEYS[4]) < 12000 then
     redis.call('PEXPIRE', KEYS[4], 12000)
   end
 end
 
--- Return the time in ms at which the waiter expires. A deadline that is missing (evicted) or over
--- 6000 ms away (the clock was set back) is reset.
+-- Return the time in ms at which the waiter's queue entry expires. Reset that deadline to 6000 ms
+-- from now if it is missing (Redis evicted the key) or is further away than that (the server's
+-- clock was set back).
 local function get_waiter_deadline(member)
   local deadline_ms = tonumber(redis.call('ZSCORE', KEYS[4], member) or now_ms + 6001)
   if deadline_ms > now_ms + 6000 then
@@ -125,7 +137,8 @@ end
 
 local local_waiters, own_fencing_str = {}, nil
 
--- Wake a waiter. The caller's own waiters are collected for the reply; the others get a message.
+-- Wake a waiter. If the waiter belongs to the calling client, add it to the script's reply.
+-- Otherwise, publish a message to the waiter's client.
 local function notify(member)
   local client_id = string.match(member, '^[^:]*:([^:]*)')
   if client_id == own_client_id then
@@ -136,13 +149,15 @@ local function notify(member)
   end
 end
 
--- Admit waiters in order of arrival, stopping at the first one that does not fit. At most 20
--- waiters are admitted or removed per call. Return true if the queue was found to be empty.
+-- Grant the lock to waiters in order of arrival, and stop at the first waiter for which there is no
+-- room. One call admits or removes at most 20 waiters. Return true if the call reached the end of
+-- the queue.
 local function admit_waiters()
   for _ = 1, 20 do
     local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]
     local deadline_ms = head and get_waiter_deadline(head)
-    -- After a failover, a holder may also be queued. Admitting it again could shorten its lease.
+    -- Drop the queue entry if it has expired, or if the waiter is already a holder, which can
+    -- happen after a failover. Granting the lock to a holder again could shorten its lease.
     if head and (deadline_ms <= now_ms or redis.call('ZSCORE', KEYS[1], head)) then
       redis.call('ZREM', KEYS[3], head)
       redis.call('ZREM', KEYS[4], head)
@@ -158,8 +173,8 @@ local function admit_waiters()
   is_truncated = true
 end
 
--- Any waiter's poll continues the work that this call left undone. Wake the newest waiter, which is
--- the most likely to be alive.
+-- If this call stopped early, the next waiter that polls will finish the work. Wake the newest
+-- waiter so that it polls now, because it is the least likely to have crashed.
 local function wake_newest_if_truncated()
   local newest = is_truncated and redis.call('ZRANGE', KEYS[3], -1, -1)[1]
   if newest then
@@ -167,8 +182,9 @@ local function wake_newest_if_truncated()
   end
 end
 
--- Store the strictest holder and the last fencing token. Extend the TTLs of `lock` and `grants` to
--- cover the longest new lease, without ever shortening them.
+-- Save the last fencing token, and cache the holder that allows the fewest holders. Then extend the
+-- TTLs of the `lock` and `grants` keys, so that the keys last as long as the longest new lease. The
+-- TTLs are never shortened.
 local function commit_grants()
   local is_cache_stale = max_ttl_ms > 0 or (cache_entry[1] and not uses_cache)
   if is_cache_stale and holder_count > 10

@@ -1,12 +1,13 @@
--- Extend one holder of a shared lock on one node of a quorum, and store the fencing token that the
--- quorum agreed on. The counterpart of confirm.lua. Never shortens the lease.
+-- Extend one holder's lease on a shared lock (a read-write lock) on one node of a quorum, and store
+-- the fencing token that the quorum agreed on. This is the shared-lock version of confirm.lua. It
+-- never shortens the lease.
 --
 -- KEYS[1]  lock (zset)
 -- KEYS[2]  fence (string)
 -- KEYS[3]  grants (zset)
 -- ARGV[1]  owner token
 -- ARGV[2]  TTL in ms
--- ARGV[3]  agreed fencing token, or 0 to keep the node's own (a quorum without fencing)
+-- ARGV[3]  the agreed fencing token, or 0 to keep the node's own token if fencing is disabled
 -- ARGV[4]  1 to downgrade a writer to a reader, else 0
 --
 -- Returns:
@@ -19,14 +20,17 @@ local time = redis.call('TIME')
 local now_ms = time[1] * 1000 + math.floor(time[2] / 1000)
 
 if not expires_at_ms or tonumber(expires_at_ms) <= now_ms or not stored_fencing_str then
-  redis.call('ZREM', KEYS[3], ARGV[1], '+' .. ARGV[1])  -- No release will be sent to this node.
+  -- Clean up now, because the client will not send a release to a node that lacks the lease.
+  redis.call('ZREM', KEYS[3], ARGV[1], '+' .. ARGV[1])
   return {0}
 end
 
--- A no-op write. Once a script has written, a server that is out of memory accepts the rest.
+-- Redis skips the out-of-memory check once a script has written, so do a no-op write first. The
+-- writes below then succeed even if the server is out of memory.
 redis.call('ZREM', KEYS[1], '')
 if ARGV[3] ~= '0' then
-  -- Never lower the fence key. It expires after one day (86400 s).
+  -- The fence key stores the last fencing token for one day (86400 s). Its value must never
+  -- decrease.
   if (tonumber(redis.call('GET', KEYS[2]) or 0) or 0) < tonumber(ARGV[3]) then
     redis.call('SET', KEYS[2], ARGV[3], 'EX', 86400)
   end

@@ -1,7 +1,8 @@
 -- Remove one holder of a shared lock, without touching any other key.
 --
--- Used instead of shared_release.lua while a cluster migrates the slot and rejects multi-key
--- scripts. Waiters are not notified; they find the free capacity at their next poll.
+-- While Redis Cluster moves the lock's hash slot to another node, it can reject scripts that use
+-- several keys. The client then runs this script instead of shared_release.lua. Waiters are not
+-- notified, so they learn of the release at their next poll.
 --
 -- KEYS[1]  lock (zset)
 -- ARGV[1]  owner token

@@ -1,4 +1,5 @@
--- Extend one holder of a shared lock, if its fencing token still matches. Never shortens the lease.
+-- Extend one holder's lease on a shared lock (a read-write lock or a semaphore), if the stored
+-- fencing token matches the caller's. This script never shortens the lease.
 --
 -- KEYS[1]  lock (zset)
 -- KEYS[2]  grants (zset)
@@ -23,7 +24,8 @@ end
 local remaining_ms, ttl_ms = expires_at_ms - now_ms, tonumber(ARGV[2])
 if remaining_ms < ttl_ms then
   remaining_ms = ttl_ms
-  -- A no-op write. Once a script has written, a server that is out of memory accepts its ZADD.
+  -- Redis skips the out-of-memory check once a script has written, so do a no-op write before the
+  -- ZADD. The lease can then be extended even if the server is out of memory.
   redis.call('ZREM', KEYS[1], '')
   redis.call('ZADD', KEYS[1], string.format('%.0f', now_ms + ttl_ms), ARGV[1])
   for _, key in ipairs(KEYS) do

@@ -1,17 +1,18 @@
--- Release a shared lock, leave its queue, or downgrade a writer. Then admit the waiters that fit.
+-- Release a read-write lock or a semaphore, remove the caller from its queue, or downgrade a writer
+-- to a reader. Then grant the lock to as many waiters as there is room for.
 --
 -- KEYS[1..5]  lock, fence, queue, alive and grants, as in shared_acquire.lua
 -- ARGV[1]     owner token
 -- ARGV[2]     0 to release
---             1 to release and leave a tombstone that rejects delayed requests of this acquisition
---               for 60 s
+--             1 to release and leave a tombstone. For 60 s, the tombstone makes the server reject
+--               acquire requests with this owner token that arrive late.
 --             r to downgrade a writer to a reader
 -- ARGV[3]     channel prefix
--- ARGV[4]     the caller's client ID; its own waiters learn of a hand-off from the reply instead of
---             a message
+-- ARGV[4]     the caller's client ID. If the lock is handed off to a waiter of the same client, the
+--             client learns this from the reply, so no message is published.
 --
--- Returns a list: 1 if the caller was a holder else 0, followed by the owner tokens of the calling
--- client's waiters that must be woken.
+-- Returns a list. The first item is 1 if the caller was a holder, else 0. The other items are the
+-- owner tokens of the waiters that the calling client must wake itself.
 
 local token, channel_prefix, own_client_id = ARGV[1], ARGV[3], ARGV[4]
 
@@ -26,8 +27,8 @@ end
 local expires_at_ms = redis.pcall('ZSCORE', KEYS[1], token)
 local was_owned = type(expires_at_ms) == 'string' and 1 or 0
 
--- Release the lock even if one of the other keys has the wrong type. No client can queue in that
--- case, so skip the hand-off.
+-- If one of the other keys has the wrong type, release the lock anyway. Skip the hand-off, because
+-- no client can join the queue in that state.
 local last_fencing_token = redis.pcall('GET', KEYS[2])
 local stored_fencing_str = redis.pcall('ZSCORE', KEYS[5], token)
 for _, reply in ipairs({last_fencing_token, stored_fencing_str,
@@ -56,7 +57,8 @@ if ARGV[2] == '1' then
     redis.call('PEXPIRE', KEYS[4], 60000)
   end
 end
--- The caller has left the queue, so a lock key of the wrong type may now raise an error.
+-- The next commands raise an error if the lock key has the wrong type. That is safe now, because
+-- the caller has already been removed from the queue.
 if ARGV[2] ~= 'r' then
   redis.call('ZREM', KEYS[1], token)
   redis.call('ZREM', KEYS[5], token, '+' .. token)
@@ -65,7 +67,8 @@ elseif stored_fencing_str and was_owned == 1 and tonumber(expires_at_ms) > now_m
 else
   was_owned = 0
 end
-local ttl_ms, is_downgraded = nil, false  -- shared_admit.lua needs these only when acquiring.
+-- shared_admit.lua refers to these variables, but only needs their values when acquiring.
+local ttl_ms, is_downgraded = nil, false
 
 -- include shared_admit
 

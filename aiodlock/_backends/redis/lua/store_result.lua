@@ -1,7 +1,8 @@
 -- Cache the result of a `once` call, release the lock, and wake the waiters.
 --
--- The queue is deleted, so that no waiter is handed the lock and repeats the work. Waiters that
--- want the lock rather than the result rejoin the queue at their next poll.
+-- The script deletes the queue. Otherwise, a waiter would be handed the lock and would compute the
+-- result again. Waiters that are not `once` calls still need the lock, and rejoin the queue at
+-- their next poll.
 --
 -- KEYS[1]  lock (string)
 -- KEYS[2]  queue (zset)
@@ -23,7 +24,8 @@ if value ~= ARGV[1] then
   return {0, value}
 end
 
--- A script blocks the server, so wake only the first 300 waiters. The others poll within 2 s.
+-- Scripts block the server, so wake only the first 300 waiters. The other waiters find the result
+-- at their next poll, within 2 s.
 local waiters = redis.call('ZRANGE', KEYS[2], 0, 299)
 redis.call('SET', KEYS[3], ARGV[2], 'PX', ARGV[3])
 redis.call('DEL', KEYS[1], KEYS[2])

@@ -1,20 +1,22 @@
 """The Redlock algorithm, with optional fencing tokens.
 
-The nodes are independent, so every operation is a vote. A `VotingRound` sends the request to all
-nodes at once, and ends as soon as a majority agrees or a majority becomes impossible. Any two
-majorities share a node, so two clients cannot both hold a majority. Grants from only a minority
-would block other clients, so they are released.
+The nodes are independent Redis servers, so every operation is a vote. The request goes to all nodes
+at once, and the vote (a `VotingRound`) ends as soon as a majority agrees or a majority becomes
+impossible. Any two majorities share a node, so two clients cannot both hold the lock on a majority.
+A client that gets the lock on only a minority of the nodes releases it again, so that it does not
+block other clients.
 
-An acquisition (a `QuorumContender`) uses the same owner token on every node. With fencing, a second
-round writes the largest fencing token from the first round to a majority. The next grant involves
-at least one of those nodes, and therefore gets a larger token.
+An acquisition (a `QuorumContender`) uses the same owner token on every node, but each node
+generates its own fencing token. If fencing is enabled, the client picks the largest of these tokens
+and writes it to a majority of the nodes in a second round. The next holder's majority includes at
+least one of those nodes, so the next holder gets a larger token.
 
-When an extension finds the lease on a majority, it restores the lease on the nodes that lost it
-(`_repair_nodes`). This never happens before the majority has confirmed the lease, because another
-client may have acquired the lock in the meantime.
+If the client extends a lease and a majority of the nodes still have it, the client restores the
+lease on the nodes that lost it (see `_repair_nodes`). The client never does this before a majority
+has confirmed the lease, because another client may have acquired the lock in the meantime.
 
-A slow or unresponsive node is sent one request at a time and does not delay the others (see
-`QuorumNode`).
+A slow or unresponsive node is sent only one request at a time, and does not delay the requests to
+the other nodes (see `QuorumNode`).
 """
 
 from __future__ import annotations
@@ -64,27 +66,29 @@ from .voting import VotingRound
 
 _T = TypeVar("_T")
 
-# A node's reply, or the error that prevented it.
+# A node's reply, or the error if the request failed.
 _NodeReply: TypeAlias = "list[Any] | LockError | TransientError"
 
-# The delay before a round is retried.
+# The time to wait before retrying a vote that failed.
 _RETRY_DELAY_S: Final = 0.05
-# If less time than this remains, the next round gets all of it instead of half.
+# A vote normally gets half of the remaining time, to leave time for a retry. If less time than this
+# remains, the vote gets all of it.
 _MIN_SPLIT_TIMEOUT_S: Final = 0.3
-# The fencing round gets at least this long, even if a blocked event loop used up the timeout during
-# the first round.
+# The minimum timeout for the second round of an acquisition, which stores the fencing token. The
+# minimum applies even if the event loop was blocked and the first round used up all the time.
 _MIN_CONFIRM_TIMEOUT_S: Final = 0.05
 
 
 class QuorumBackend(SupportsDowngrade[QuorumContender]):
-    """Holds each lease on a majority of independent servers.
+    """The Redlock backend, which holds each lease on a majority of independent servers.
 
-    Waiters do not queue, because each server would order its queue differently.
+    There is no queue of waiters, because each server would put the waiters in a different order.
 
     Args:
-        nodes: The router factory of each node, by display name.
-        servers: The same nodes, for listing and diagnostics.
-        fencing: Whether to run a second round that makes fencing tokens increase.
+        nodes: Maps each node's display name to a function that creates its connection router.
+        servers: The same nodes, in the form needed for listing locks and running diagnostics.
+        fencing: Whether to issue increasing fencing tokens. This adds a second round of requests to
+            each acquisition.
     """
 
     max_extend_batch = 1
@@ -117,7 +121,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             for label, router_factory in nodes.items()
         ]
         self._is_first_acquire = True
-        self._duplicate_node_message = ""  # Set if two node addresses reach the same server.
+        # An error message that is set if two of the node addresses turn out to be the same server.
+        self._duplicate_node_message = ""
 
     async def acquire(
         self,
@@ -127,13 +132,18 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         waiter_ttl_ms: int,
         timeout: float,
     ) -> Granted | Refused:
-        """Make one attempt. If it fails, the caller must release any grants from a minority."""
+        """Make one attempt to acquire the lock on a majority of the nodes.
+
+        If the attempt fails, the caller must still call `release`, because some nodes may have
+        granted the lock.
+        """
         contender = acquisition.backend_state = QuorumContender(
             acquisition.name, acquisition.token, len(self._nodes), is_shared=acquisition.is_shared
         )
         acquisition.needs_release = True
         sent_at = clock.now()
-        # The first acquisition waits for all nodes, to detect two addresses of the same server.
+        # The client's first acquisition waits for replies from all nodes, not just a majority. This
+        # detects whether two of the addresses lead to the same server.
         first_round: VotingRound[Granted | Refused] = VotingRound(
             len(self._nodes), timeout, wait_for_all=self._is_first_acquire
         )
@@ -145,8 +155,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 first_round.fail(index, node.skip_reason)
         outcome = await first_round.wait()
         sent_count = sum(node_state.acquisition.was_sent for node_state in contender.node_states)
-        # A request sent to less than a majority cannot have been granted, so a non-blocking attempt
-        # can fail immediately.
+        # If the request was sent to fewer than a majority of the nodes, the lock cannot have been
+        # acquired. Report the request as not sent, so that a non-blocking attempt can fail
+        # immediately.
         acquisition.was_sent = sent_count >= first_round.tally.majority
         self._is_first_acquire = False
         if self._duplicate_node_message:
@@ -187,8 +198,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     ) -> float | NotOwned | LockError | TransientError:
         """Extend the lease on a majority, then restore it on the nodes that lost it.
 
-        Restored nodes only vote from the next round on. A round without a majority restores
-        nothing, because another client may have held the lock in the meantime.
+        A node on which the lease is restored counts toward the majority only from the next
+        extension on. If no majority confirms the lease, nothing is restored, because another client
+        may have held the lock in the meantime.
         """
         contender = lease.acquisition.get_state()
         if self._duplicate_node_message:
@@ -209,7 +221,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         cooldown_until: float | None = None,
         retry: bool = True,
     ) -> Released:
-        if acquisition.backend_state is None:  # No attempt reached this backend.
+        # `acquire` was never called for this acquisition, so there is nothing to release.
+        if acquisition.backend_state is None:
             return Released(False, None, False)
         return await self._release(acquisition.backend_state, timeout, cooldown_until, retry=retry)
 
@@ -217,7 +230,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         self, name: str, token: str, *, is_shared: bool, timeout: float
     ) -> Released:
         if tokens.is_cooldown(token):
-            # The nodes can store different fencing tokens, so match the owner token alone.
+            # The lock is in cooldown. Each node may have a different fencing token in the lock's
+            # value, so compare only the owner token.
             token, is_shared = tokens.parse_owner_token(token), False
         contender = QuorumContender(name, token, len(self._nodes), is_shared=is_shared)
         for node_state in contender.node_states:
@@ -234,7 +248,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     ) -> Released:
         """Release on every node that may have the lease, without waiting for slow nodes.
 
-        Each node gets the full request timeout, even if `timeout` is shorter.
+        `timeout` limits only how long this method waits. The request to each node can keep running
+        for the full request timeout.
         """
         was_released, contender.is_released = contender.is_released, True
         make_call = select_release_call(
@@ -243,8 +258,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         round_: VotingRound[Released] = VotingRound(len(self._nodes), timeout)
         for index, node_state in enumerate(contender.node_states):
             node_state.abandon()
-            # Even if the node has no lease, a delayed acquire request may still arrive, and must
-            # find a tombstone.
+            # Also send a release to a node that has an unanswered acquire request. That request may
+            # still arrive, and the release leaves a marker (a tombstone) that rejects it.
             if (
                 node_state.needs_release
                 or self._context.get_state(node_state.acquisition).pending_connection_ids
@@ -264,18 +279,20 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             if outcome == "yes"
             else _find_most_common(released.value for released in rejections)
         )
-        # A node may vote no because an earlier copy of this request already released it.
+        # A node may report that it has no lease because an earlier attempt of this release has
+        # already removed the lease.
         was_retried = was_released or any(released.was_retried for released in rejections)
-        # An undecided vote counts as released, because it does not show that the lease was lost.
+        # If the nodes disagree and neither answer has a majority, report success. Such a result
+        # does not show that the lease was lost.
         return Released(outcome != "no", current_value, was_retried)
 
     async def downgrade(
         self, acquisition: Acquisition[QuorumContender], *, timeout: float
     ) -> NotOwned | None:
-        """Downgrade to a read lock on a majority.
+        """Downgrade a write lock to a read lock on a majority of the nodes.
 
-        Other readers may acquire the lock before this returns, because nodes that are free and
-        nodes that are already downgraded can form a majority together.
+        Other readers may acquire the lock before this method returns. A reader can form its
+        majority from the nodes that are already downgraded and the nodes on which the lock is free.
         """
         contender = acquisition.get_state()
         for node_state in contender.node_states:
@@ -286,9 +303,13 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     async def inspect(
         self, name: str, *, timeout: float, include_waiters: bool = False
     ) -> LockSnapshot:
-        """Return the majority's view, retrying an undecided vote for up to `timeout` seconds."""
+        """Return the state of the lock that a majority of the nodes agree on.
+
+        If the result depends on nodes that did not reply, retry for up to `timeout` seconds.
+        """
         call = InspectCall(name, self._context.get_keys(name))
-        call.can_hedge = False  # Do not send extra requests to an unresponsive node.
+        # Do not repeat the request on a second connection if a node is unresponsive.
+        call.can_hedge = False
         run_round = partial(self._inspect_once, call)
         deadline = clock.now() + timeout
         snapshot = await _retry_round(run_round, timeout)
@@ -299,7 +320,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         return snapshot
 
     async def _inspect_once(self, call: InspectCall, *, timeout: float) -> LockSnapshot:
-        """Run one round, including every node that is not much slower than the majority."""
+        """Query the nodes once. After a majority has replied, wait briefly for the other nodes."""
         round_: VotingRound[LockSnapshot] = VotingRound(
             len(self._nodes), timeout, wait_for_all=True
         )
@@ -329,9 +350,10 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         return await scan_names(self._servers, self._prefix, pattern, limit=limit, timeout=timeout)
 
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
-        """Check all nodes concurrently, for at most 15 s plus one request timeout.
+        """Diagnose all nodes concurrently, which takes at most 15 s plus one request timeout.
 
-        Ignores `timeout`, so that a slow node yields partial results instead of an error.
+        The `timeout` argument is ignored, so that a slow node produces partial results instead of
+        an error.
         """
         from ..diagnostics.runner import diagnose
 
@@ -344,7 +366,10 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         await self._background.drain()
 
     def _select_nodes(self) -> set[int]:
-        """Return the indexes of the healthy nodes, or of all nodes if those are not a majority."""
+        """Return the indexes of the nodes to send a request to.
+
+        These are the healthy nodes if they form a majority, and otherwise all nodes.
+        """
         healthy = {index for index, node in enumerate(self._nodes) if not node.should_skip}
         return healthy if 2 * len(healthy) > len(self._nodes) else set(range(len(self._nodes)))
 
@@ -370,7 +395,11 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         round_: VotingRound[Granted | Refused] | None,
         reply: _NodeReply,
     ) -> None:
-        """Handle one node's reply. `round_` is None for a repair, which is not a vote."""
+        """Handle one node's reply to an acquire request.
+
+        `round_` is None if the request only restores an existing lease on that node, because no
+        vote is taken in that case.
+        """
         node_state = contender.node_states[index]
         if isinstance(reply, list) and reply[0] >= 0:
             result = call.parse_reply(reply)
@@ -379,8 +408,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 self._confirm_late(contender, index)
             if round_ is None:
                 return
-            # Each node is sent this owner token only once. If the node reports that the token
-            # already holds the lock, it received the request through a second address.
+            # The client sends this owner token to each node only once. If a server replies that the
+            # token already holds the lock, the server must have received the request twice, so it
+            # is listed under two addresses.
             is_duplicate = isinstance(result, Granted) and bool(reply[3])
             if is_duplicate:
                 label = self._nodes[index].label
@@ -399,10 +429,10 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     async def _confirm(
         self, contender: QuorumContender, ttl_ms: int, *, timeout: float, repair: bool = False
     ) -> float | NotOwned:
-        """Confirm the lease and store its fencing token on a majority. Return the new deadline.
+        """Extend the lease and store its fencing token on a majority. Return the new deadline.
 
-        If `repair` is true, a node that reports the lease as missing after the round has succeeded
-        is repaired immediately.
+        A slow node may reply that it lacks the lease after a majority has already confirmed it. If
+        `repair` is true, the lease is then restored on that node immediately.
         """
         sent_at = clock.now()
         round_: VotingRound[int | str | None] = VotingRound(len(self._nodes), timeout)
@@ -460,7 +490,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     def _confirm_late(self, contender: QuorumContender, index: int) -> None:
         """Send the quorum's fencing token to a node that granted the lock after the vote.
 
-        The node used a token from its own counter. It votes again from the next round on.
+        Until then, the node has a fencing token that it generated itself. The node counts toward
+        the majority again from the next vote on.
         """
         node_state, node = contender.node_states[index], self._nodes[index]
         if node_state.needs_release and contender.fencing_token and not contender.is_released:
@@ -492,10 +523,11 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     def _make_round_error(
         self, round_: VotingRound[Any], describe: Callable[[Any], str]
     ) -> LockError | TransientError:
-        """Return the error for a round without a result.
+        """Return the error to raise when a vote ends with neither a yes nor a no.
 
-        If one type of permanent error prevents a majority, return that error. Otherwise, return a
-        `NoMajorityError` with the status of every node.
+        If so many nodes reported the same permanent error (access denied, or wrong lock type) that
+        no majority is possible, return that error. Otherwise, return a `NoMajorityError` with the
+        status of every node.
         """
         for error_class in (NotAllowedError, WrongLockTypeError):
             errors = [error for error in round_.errors.values() if isinstance(error, error_class)]
@@ -516,7 +548,10 @@ _NO_REPLY: Final = object()
 
 
 async def _retry_round(run_round: Callable[..., Awaitable[_T]], timeout: float) -> _T:
-    """Retry `run_round` for up to `timeout` seconds. Each round gets half the remaining time."""
+    """Call `run_round`, and retry after transient errors for up to `timeout` seconds.
+
+    Each attempt normally gets half of the remaining time, to leave time for a retry.
+    """
     deadline = clock.now() + timeout
     while True:
         remaining = deadline - clock.now()
@@ -549,13 +584,13 @@ def _build_confirm_call(
 
 
 def _parse_owner_token(value: str | None) -> str | None:
-    """Return the owner token in `value`, ignoring the fencing token, which can vary by node."""
+    """Return the owner token in a lock value. The fencing token can differ between nodes."""
     parsed = tokens.parse_value(value or "")
     return parsed.owner_token if parsed else value
 
 
 def _select_refusal(results: Iterable[Granted | Refused]) -> Refused:
-    """Return a refusal that names the holder reported by the most nodes."""
+    """Return one of the refusals, choosing the holder that the most nodes reported."""
     refusals = [refusal for refusal in results if isinstance(refusal, Refused)]
     owner = _find_most_common(_parse_owner_token(refusal.value) for refusal in refusals)
     return next(refusal for refusal in refusals if _parse_owner_token(refusal.value) == owner)
@@ -567,7 +602,7 @@ def _find_most_common(values: Iterable[str | None]) -> str | None:
     return most_common[0][0] if most_common else None
 
 
-# Node statuses for error messages
+# These functions describe a node's reply for use in error messages.
 
 
 def _describe_value(value: str | None) -> str:

@@ -15,8 +15,14 @@ class NodeState:
     def __init__(self, acquisition: Acquisition[AcquisitionState]) -> None:
         self.acquisition = acquisition
         self.needs_release = False
-        """Whether the node had the lease when last seen, or an acquire request is in flight."""
-        self.missed_confirm = False  # The node was not yet connected during the fencing round.
+        """Whether the node may have the lease.
+
+        This is true if the node's last reply showed the lease, or if an acquire request has not
+        been answered.
+        """
+        # True if the quorum's fencing token could not be sent to this node, because the client was
+        # still connecting to it.
+        self.missed_confirm = False
         self._acquire_future: asyncio.Future[Any] | None = None
         self._acquire_call: AcquireCall | None = None
 
@@ -40,7 +46,8 @@ class NodeState:
     def abandon(self) -> None:
         """Cancel the acquire request, so that it cannot be sent after the release.
 
-        A request that was already sent may still arrive, but it is not resent after NOSCRIPT.
+        A request that was already sent may still reach the server. If the server answers it with a
+        NOSCRIPT error, the request is not sent again.
         """
         if self.is_unsent:
             self.needs_release = False
@@ -48,12 +55,12 @@ class NodeState:
             self._acquire_future.cancel()
 
     def mark_absent(self) -> None:
-        """Record that the node does not have the lease."""
+        """Record that the node does not have the lease, unless an acquire request is pending."""
         self.needs_release = self.is_acquiring
 
 
 class QuorumContender:
-    """The per-node states of one acquisition, and the fencing token chosen by the quorum."""
+    """The state of one Redlock acquisition on every node, and its agreed fencing token."""
 
     def __init__(self, name: str, token: str, node_count: int, *, is_shared: bool) -> None:
         self.is_shared = is_shared

@@ -18,23 +18,24 @@ from ..connection.executor import ScriptExecutor
 from ..connection.protocol import ScriptCall, translate_error
 from ..connection.router import ConnectionRouter
 
-# A node that has not replied for this long is skipped until it replies. This limits the requests
-# that accumulate for a dead node to those made within this time.
+# If a node leaves a request unanswered for this long, it is skipped until it replies. This keeps
+# requests from piling up for a node that is down.
 _UNRESPONSIVE_AFTER_S: Final = 0.1
 # A failed node is retried after a delay that doubles with each consecutive failure.
 _MIN_RETRY_DELAY_S: Final = 0.02
 _MAX_RETRY_DELAY_S: Final = 1.0
 
-# Receives the reply, or the error that prevented it.
+# A callback that receives the node's reply, or the error if the request failed.
 ReplyCallback: TypeAlias = Callable[["list[Any] | LockError | TransientError"], None]
 
 
 class QuorumNode:
-    """One server of a quorum, with its connection and health.
+    """Sends requests to one server of a quorum, and tracks whether that server is healthy.
 
     Args:
         label: The address to show in messages.
-        router_factory: Creates the router from a callback for lost connections.
+        router_factory: A function that creates the connection router. Its argument is a callback
+            that the router calls when a connection is lost.
     """
 
     def __init__(
@@ -55,14 +56,16 @@ class QuorumNode:
             background,
             channel=channel,
             request_timeout=request_timeout,
-            on_publish_denied=noop,  # A quorum has no hand-offs.
-            probe_once=True,  # A read-only or full node counts as failed.
+            on_publish_denied=noop,  # Redlock sends no notifications, so it does not need PUBLISH.
+            # Do not retry the permission check. A node that is read-only or out of memory should
+            # count as failed immediately.
+            probe_once=True,
         )
         # The start time and future of each unanswered request, oldest first.
         self._pending: dict[int, tuple[float, asyncio.Future[Any]]] = {}
         self._last_request_id = 0
         self._last_reply_at = self._loop.time()
-        self._failure_count = 0  # Consecutive failures.
+        self._failure_count = 0  # The number of consecutive failures.
         self._retry_at = 0.0
         self._last_error: LockError | TransientError = TransientError("no reply yet")
 
@@ -71,14 +74,15 @@ class QuorumNode:
         """Whether the node is unresponsive or has failed recently."""
         now = self._loop.time()
         if self._failure_count:
-            return now < self._retry_at or bool(self._pending)  # Probe with one request at a time.
+            # After a failure, send only one request at a time until the node has recovered.
+            return now < self._retry_at or bool(self._pending)
         for requested_at, _ in self._pending.values():
             return now - max(requested_at, self._last_reply_at) > _UNRESPONSIVE_AFTER_S
         return False
 
     @property
     def skip_reason(self) -> LockError | TransientError:
-        """The error to report for a round that skips this node."""
+        """The error to report for this node when a vote leaves it out."""
         if isinstance(self._last_error, NotAllowedError):
             return self._last_error
         return TransientError(f"skipped ({self._last_error})")
@@ -88,8 +92,9 @@ class QuorumNode:
     ) -> asyncio.Future[Any]:
         """Send `call`, and pass its reply or error to `on_reply` exactly once.
 
-        If `retry` is true, transient errors are retried for up to `timeout` seconds. Otherwise, the
-        returned future can be cancelled to prevent anything more from being sent.
+        If `retry` is true, transient errors are retried for up to `timeout` seconds. If `retry` is
+        false, the caller can cancel the returned future to ensure that nothing more is sent for
+        this call.
         """
         self._last_request_id += 1
         request_id, now = self._last_request_id, self._loop.time()
@@ -113,7 +118,7 @@ class QuorumNode:
     def _execute_in_background(
         self, call: ScriptCall, timeout: float, *, retry: bool
     ) -> asyncio.Future[Any]:
-        """Run `call` in a task, which can connect and check permissions first."""
+        """Run `call` in a background task that first connects and checks permissions if needed."""
         coroutine = self._execute(call, timeout, retry=retry)
         return self._background.start(coroutine, f"request to {self.label} for", call.name)
 
@@ -155,7 +160,7 @@ class QuorumNode:
         self, reply: list[Any] | LockError | TransientError, requested_at: float
     ) -> None:
         now = self._loop.time()
-        # A key that is not a lock says nothing about the server.
+        # A wrong-type error is a problem with one key, so the server still counts as healthy.
         if isinstance(reply, list | WrongLockTypeError):
             self._last_reply_at = now
             self._failure_count, self._retry_at = 0, 0.0
@@ -163,8 +168,11 @@ class QuorumNode:
         if is_server_error(reply):
             self._last_reply_at = now
         elif reply.__cause__ is None and now - requested_at < _UNRESPONSIVE_AFTER_S:
-            return  # The timeout was too short to show that the node is unhealthy.
-        if now >= self._retry_at:  # Concurrent failures count as one.
+            # The request had a very short timeout, so its failure does not show that the node is
+            # unhealthy.
+            return
+        # Count several requests that fail at about the same time as one failure.
+        if now >= self._retry_at:
             self._failure_count += 1
             delay = clock.compute_backoff(
                 self._failure_count, initial_s=_MIN_RETRY_DELAY_S, max_s=_MAX_RETRY_DELAY_S
@@ -174,5 +182,5 @@ class QuorumNode:
 
 
 def is_server_error(error: LockError | TransientError) -> bool:
-    """Return whether `error` is an error reply, which means that the request had no effect."""
+    """Return whether the server replied with an error, meaning that the request had no effect."""
     return isinstance(error.__cause__, ResponseError)

@@ -7,20 +7,22 @@ from typing import Final, Generic, Literal, TypeVar
 
 _T = TypeVar("_T")
 
-# If a majority took t seconds to reply, the other nodes get another t seconds plus this time.
+# Once a majority of the nodes has replied, the other nodes get as much time again as the majority
+# took, plus this many seconds.
 _GRACE_S: Final = 0.25
 
-# A timer that fires later than this indicates a blocked event loop, so replies may be waiting
-# unread.
+# If a timer fires more than this many seconds late, the event loop was blocked. Replies may then
+# have arrived without having been read yet.
 _LOOP_STALL_S: Final = 0.05
 
 VoteOutcome = Literal["yes", "no", "unreachable", "undecided"]
 
 
 class VoteTally:
-    """Counts the votes of one round. Does no I/O.
+    """Counts the votes of the nodes for one request. This class performs no I/O.
 
-    `blocking_count` is the smallest number of nodes that can prevent a majority.
+    `blocking_count` is the number of nodes that must vote no or fail to make a majority of yes
+    votes impossible.
     """
 
     def __init__(self, node_count: int) -> None:
@@ -69,13 +71,15 @@ class VoteTally:
 class VotingRound(Generic[_T]):
     """Collects votes until a majority agrees, a majority is impossible, or the time is up.
 
-    If a majority has replied after t seconds without deciding the outcome, the round ends after
-    another t seconds plus `_GRACE_S`. This keeps one hung node from slowing down every operation.
+    If a majority has replied but the outcome is still open, the remaining nodes get only a limited
+    extra time: as long again as the round has taken so far, plus `_GRACE_S`. This keeps one hung
+    node from slowing down every operation.
 
     Args:
         node_count: The number of nodes in the quorum.
         timeout: The maximum duration of the round, in seconds.
-        wait_for_all: Whether to give the other nodes that extra time even after a decision.
+        wait_for_all: Whether to wait that extra time for the remaining nodes even if the outcome is
+            already decided.
     """
 
     def __init__(self, node_count: int, timeout: float, *, wait_for_all: bool = False) -> None:
@@ -87,7 +91,7 @@ class VotingRound(Generic[_T]):
         self._wait_for_all = wait_for_all
         self._loop = asyncio.get_running_loop()
         self._started_at = self._loop.time()
-        # Stored here because uvloop's timer handles do not always expose their deadline.
+        # Keep the deadline in an attribute, because uvloop's timer handles do not always expose it.
         self._deadline = self._started_at + timeout
         self._timer = self._loop.call_at(self._deadline, self._on_timer)
         self._has_stall_grace = True
@@ -142,7 +146,8 @@ class VotingRound(Generic[_T]):
     def _on_timer(self) -> None:
         now = self._loop.time()
         if self._has_stall_grace and now - self._deadline > _LOOP_STALL_S:
-            # Allow extra time only once, so that a loop that is always late still times out.
+            # The event loop was blocked, so allow extra time to read the replies. Do this only
+            # once, so that the round still times out if the loop is constantly overloaded.
             self._has_stall_grace = False
             self._deadline = now + _LOOP_STALL_S
             self._timer = self._loop.call_at(self._deadline, self._on_timer)
@@ -151,6 +156,7 @@ class VotingRound(Generic[_T]):
 
     def _finish(self) -> None:
         self._timer.cancel()
-        # The loop is already closed if a waiting task is garbage-collected after shutdown.
+        # Check that the event loop is still open, because this method also runs when a waiting task
+        # is garbage-collected after the loop has closed.
         if not self._finished.done() and not self._loop.is_closed():
             self._finished.set_result(None)
