@@ -261,7 +261,7 @@ def test_invalid_arguments_are_rejected_at_decoration() -> None:
     with pytest.raises(TypeError, match="once\\(\\) requires an async function"):
         locks.once("n", keep=1)(len)  # type: ignore[arg-type]
     quorum = LockClient.quorum([f"memory://{n}" for n in "abc"])
-    with pytest.raises(ValueError, match="a quorum cannot cache results"):
+    with pytest.raises(ValueError, match=r"a quorum \(Redlock\) cannot cache results"):
         quorum.once("n", keep=1)
 
 

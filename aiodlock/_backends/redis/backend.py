@@ -359,7 +359,7 @@ class RedisBackend(
         elif (abandoned := self._unconfirmed_releases.pop(token, None)) is not None:
             self._background.start(
                 self.release(abandoned, timeout=self._request_timeout),
-                "releasing a stray hand-off of",
+                "retrying the release of",
                 abandoned.name,
             )
 

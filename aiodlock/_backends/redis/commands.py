@@ -188,7 +188,9 @@ class AcquireCall(ScriptCall):
             value = tokens.format_value(self._acquisition.token, reply[1])
             return Granted(value, reply[1], clock.compute_deadline(self.sent_at, self._ttl_ms))
         if reply[0] == -1:
-            raise AssertionError(f"Acquire was sent after release for lock {self.name!r}")
+            raise AssertionError(
+                f"Acquire request for lock {self.name!r} was sent after its release"
+            )
         _, current_value, remaining_ms, queue_position, waiters = reply
         ttl_left = 0.0 if remaining_ms == CLEANUP_INCOMPLETE else parse_pttl(remaining_ms)
         return Refused(decode_text(current_value), ttl_left, queue_position, waiters)

@@ -154,11 +154,11 @@ class QuorumFactory(BackendFactory):
 
     unsupported: Mapping[Feature, str] = {
         Feature.SEMAPHORE: (
-            "a semaphore is unsafe on a quorum, because more than `permits` holders can each "
-            "get a majority of the nodes; use one server"
+            "a semaphore is unsafe on a quorum (Redlock), because it could admit more holders "
+            "than it has permits; use one server instead"
         ),
-        Feature.HAND_OVER: "a quorum cannot transfer leases; use one server",
-        Feature.ONCE: "a quorum cannot cache results; use one server",
+        Feature.HAND_OVER: "a quorum (Redlock) cannot transfer leases; use one server instead",
+        Feature.ONCE: "a quorum (Redlock) cannot cache results; use one server instead",
         Feature.GUARD: GUARD_UNSUPPORTED_REASON,
     }
 
@@ -225,11 +225,11 @@ def validate_quorum_nodes(nodes: object) -> list[RedisFactory]:
     addresses = [factory.address for factory in factories]
     duplicates = {address for address in addresses if addresses.count(address) > 1}
     if duplicates:
-        raise ValueError(f"{usage}, got {min(duplicates)} twice")
+        raise ValueError(f"{usage}, but {min(duplicates)} is listed twice")
     if len(factories) % 2 == 0:
         warnings.warn(
-            f"A quorum of {len(factories)} tolerates no more node failures than a quorum of "
-            f"{len(factories) - 1}; use an odd number of servers",
+            f"A quorum of {len(factories)} servers tolerates the same number of failures as a "
+            f"quorum of {len(factories) - 1}; use an odd number of servers",
             stacklevel=3,
         )
     return factories
@@ -238,7 +238,7 @@ def validate_quorum_nodes(nodes: object) -> list[RedisFactory]:
 def create_client(url: str) -> Redis:
     if not isinstance(url, str):
         raise TypeError(
-            "url must be a str such as redis://localhost:6379/0, rediss://, unix:// or memory://; "
+            "url must be a str that starts with redis://, rediss://, unix:// or memory://; "
             f"got {type(url).__qualname__}"
         )
     if url.startswith("memory://"):
@@ -278,8 +278,8 @@ def _validate_scheme(url: str) -> None:
     if scheme_match and scheme_match[1].lower() not in ("redis", "rediss", "unix"):
         raise ValueError(
             f"Unsupported URL scheme {scheme_match[1]!r}. Use redis://, rediss:// or unix:// for "
-            "Redis and Valkey. Outside a quorum, postgresql://, etcd:// and zookeeper:// are also "
-            "supported."
+            "Redis and Valkey. postgresql://, etcd:// and zookeeper:// are also supported, but "
+            "not in LockClient.quorum()."
         )
 
 

@@ -142,7 +142,7 @@ async def test_hand_off_received_during_close_is_released(
     monkeypatch.setattr(backend._subscriber, "aclose", wake_and_close)
     await harness.locks.aclose()
     assert (await harness.driver.state()).holder is None
-    assert not [task for task in asyncio.all_tasks() if "stray hand-off" in task.get_name()]
+    assert not [task for task in asyncio.all_tasks() if "retrying the release" in task.get_name()]
 
 
 async def test_message_does_not_release_a_lock_with_a_pending_cooldown(

@@ -83,7 +83,7 @@ USER_CLIENT: Any = Redis(host="a", password="secret")
 )
 def test_duplicate_node_is_rejected(one: Any, other: Any) -> None:
     """Different spellings of an address are detected, and the error omits the password."""
-    with pytest.raises(ValueError, match=r"servers, got .* twice") as refused:
+    with pytest.raises(ValueError, match=r"servers, but .* is listed twice") as refused:
         LockClient.quorum([one, "redis://b:2", other])
     assert "secret" not in str(refused.value)
 
@@ -115,7 +115,7 @@ def test_invalid_node_list_is_rejected(nodes: Any, error: type[Exception], messa
 
 def test_even_number_of_nodes_warns() -> None:
     """The warning points to the caller. An odd number of nodes causes no warning."""
-    with pytest.warns(UserWarning, match="quorum of 4 tolerates .* quorum of 3") as seen:
+    with pytest.warns(UserWarning, match="quorum of 4 servers tolerates .* quorum of 3") as seen:
         LockClient.quorum(ADDRESSES[:4])
     assert [warning.filename for warning in seen] == [__file__]
     with warnings.catch_warnings():

@@ -236,7 +236,9 @@ class ScriptExecutor:
 
     def _start_hedged_request(self, call: ScriptCall) -> None:
         if self._borrower_count < _MAX_BORROWERS:
-            self._background.start(self._run_hedged_request(call), "hedged request for", call.name)
+            self._background.start(
+                self._run_hedged_request(call), "resending a request for", call.name
+            )
 
     async def _run_hedged_request(self, call: ScriptCall) -> None:
         """Send `call` again on a separate connection, unless the original gets its reply first."""

@@ -50,7 +50,7 @@ _PROBE_PURPOSES: Final = {
     "SLOWLOG GET": "slow commands",
     "PUBSUB NUMSUB": "Sentinel monitoring",
     "SCAN": "leftover keys",
-    "GETRANGE": "locks of other libraries",
+    "GETRANGE": "locks created by other libraries",
     "timed out": "remaining checks",
 }
 
@@ -214,7 +214,7 @@ def _check_replicas(facts: ServerFacts) -> _CheckResults:
             yield "replica-lag", f"{replica.address}: {replica.state}, lag {replica.lag_s:.0f} s"
     if not facts.replicas:
         if not min_replicas:
-            yield "failover", "no replicas; locks are unavailable if it is down"
+            yield "failover", "no replicas; locks are unavailable if this server is down"
         return
     yield "async-replication", count
     if min_replicas is not None and not (min_replicas and facts.get_number("min-replicas-max-lag")):

@@ -27,7 +27,7 @@ async def diagnose(
     """
     urls = [server.url for server in servers if server.url is not None]
     if len(urls) < len(servers):
-        raise ValueError("Diagnostics require a client that was created from URLs")
+        raise ValueError("Diagnostics require a LockClient that was created from a URL")
     config = DiagnosticsConfig(ttl, prefix, request_timeout)
     nodes = await asyncio.gather(*(collect_facts(url, config) for url in urls))
     is_quorum = len(nodes) > 1

@@ -182,9 +182,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             contender, ttl_ms, timeout=max(remaining, _MIN_CONFIRM_TIMEOUT_S)
         )
         if isinstance(confirmed, NotOwned):
-            raise TransientError("the lock was granted but lost before the fencing round")
+            raise TransientError("the lock was lost before its fencing token could be stored")
         if deadline <= clock.now():
-            raise TransientError("the lock was granted but expired during the fencing round")
+            raise TransientError("the lock expired while its fencing token was being stored")
         value = tokens.format_value(acquisition.token, contender.fencing_token)
         return Granted(value, contender.fencing_token, confirmed)
 
