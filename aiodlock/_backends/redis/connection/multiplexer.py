@@ -268,7 +268,7 @@ class Multiplexer(asyncio.Protocol):
             self._check_timeouts(now)
 
     def _check_timeouts(self, now: float) -> None:
-        """Handle calls that have waited too long, and close the connection if it is unresponsive."""
+        """Handle calls that have waited too long, and close an unresponsive connection."""
         if not self._pending:
             return
         for call in self._pending:
