@@ -22,8 +22,8 @@ __all__ = ["OtelObserver"]
 
 _INSTRUMENTATION_SCOPE: Final = "aiodlock"
 
-# These buckets range from a local round trip to an hour-long job. The SDK's default buckets assume
-# milliseconds.
+# Histogram buckets in seconds, from a local round trip to an hour-long job. The default buckets of
+# the OpenTelemetry SDK are unsuitable, because they are meant for milliseconds.
 _BUCKET_BOUNDARIES_S: Final = (
     *(0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5),
     *(1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0),
@@ -41,16 +41,20 @@ class OtelObserver(Observer):
 
     It creates the spans `aiodlock.lock.wait` and `aiodlock.lock.hold`. Both are children of the
     span that is current when the lock is acquired, and the hold span links to the wait span.
-    Neither becomes the current span, so spans started under the lock remain children of your own.
+    Neither span becomes the current span. Spans that you start while holding the lock therefore
+    have the same parent as they would without the lock.
 
-    Spans include the lock name. By default metrics do not, because each name would create a
+    Spans include the lock name. Metrics omit the name by default, because each name would create a
     separate time series.
 
     Args:
-        tracer_provider: Defaults to the global provider, which can be configured later.
-        meter_provider: Defaults to the global provider, which can be configured later.
-        name_attribute: Maps a lock name to the metric attribute `aiodlock.lock.name`. The result
-            must have low cardinality, for example `invoice` for `invoice:42`.
+        tracer_provider: The provider for spans. Defaults to the global provider, which you can
+            configure after creating the observer.
+        meter_provider: The provider for metrics. Defaults to the global provider, which you can
+            configure after creating the observer.
+        name_attribute: A function that maps a lock name to the value of the metric attribute
+            `aiodlock.lock.name`. It must return only a small number of distinct values. For
+            example, it could map `invoice:42` to `invoice`.
 
     Raises:
         TypeError: `name_attribute` is not callable.
@@ -71,8 +75,8 @@ class OtelObserver(Observer):
         version = importlib.metadata.version("aiodlock")
         self._tracer = trace.get_tracer(_INSTRUMENTATION_SCOPE, version, tracer_provider)
         self._create_instruments(metrics.get_meter(_INSTRUMENTATION_SCOPE, version, meter_provider))
-        # Open spans by acquisition ID: one per waiter or holder, including those of an event loop
-        # that was never closed.
+        # The spans that have not ended yet, keyed by acquisition ID. There is one for each waiter
+        # or holder. If an event loop is abandoned without being closed, its spans stay here.
         self._wait_spans: dict[int, Span] = {}
         self._hold_spans: dict[int, Span] = {}
 

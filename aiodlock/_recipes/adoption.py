@@ -1,4 +1,4 @@
-"""Adoption of a lease that another process has handed over."""
+"""Support for `LockClient.adopt`, which takes over a lease from another process."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from .._core.tokens import Ticket
 
 
 class AdoptionPolicy(LockPolicy):
-    """An exclusive lock that is acquired by presenting a hand-over ticket."""
+    """The policy for a lock that is taken over with a ticket from `Lease.hand_over`."""
 
     def __init__(self, ticket: Ticket) -> None:
         self._ticket = ticket

@@ -1,4 +1,4 @@
-"""Decorators that run a function under a lock named after its arguments."""
+"""Decorators that run a function under a lock whose name is built from the call's arguments."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 CallRunner: TypeAlias = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
-"""A function that takes a lock name and a pending call, and runs the call under that lock."""
+"""A function that takes a lock name and an async callable, and runs the callable under the lock."""
 
 _FIELD_PATTERN: Final = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*")
 
@@ -35,16 +35,19 @@ def get_signature(function: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(function)
 
 
-_SECRET_MASK: Final = "*" * 10  # pydantic prints every secret as this string.
+_SECRET_MASK: Final = "*" * 10  # pydantic hides secret values behind this string.
 _FORMATTER: Final = string.Formatter()
 
 
 class NameTemplate:
-    """A lock name such as `"customer:{customer.id}"`, with fields for a function's parameters.
+    """A template for lock names, such as `"customer:{customer.id}"`.
+
+    Each field in braces refers to a parameter of `function`, and is filled in for every call.
 
     Raises:
-        ValueError: The text is not a format string, a field is not a parameter or an attribute
-            of one, or a template without fields is not a valid lock name.
+        ValueError: `text` is not a valid format string, or a field does not refer to a parameter or
+            to an attribute of a parameter. Also raised if `text` has no fields and is not a valid
+            lock name.
     """
 
     def __init__(self, text: str, function: Callable[..., Any]) -> None:
@@ -70,18 +73,19 @@ class NameTemplate:
                 converted = _FORMATTER.convert_field(value, conversion)
                 text = format(converted, (spec or "").format_map(bound.arguments))
                 name += self._render_field(index, value, text)
-        if has_memory_address(name) or "{" in name:  # A brace may come from a formatted set.
+        if has_memory_address(name) or "{" in name:  # A "{" may mean that a field is a set.
             self._reject_unstable_fields(name, bound.arguments)
         return name
 
     def _render_field(self, index: int, value: object, text: str) -> str:
-        """Return the formatted `text` of a field as it appears in the name."""
+        """Return a field's text for use in the lock name. Subclasses can check or escape it."""
         return text
 
     def _reject_unstable_fields(self, name: str, arguments: Mapping[str, Any]) -> None:
         """Raise TypeError for the first field whose text would differ between processes.
 
-        A string that merely contains an address is left to the lock's own name validation.
+        This applies to sets and to objects whose text includes a memory address. String values are
+        not checked here, because the lock validates its name later.
         """
         formatter = string.Formatter()
         for _, field, _, _ in formatter.parse(self._text):
@@ -99,7 +103,10 @@ class NameTemplate:
                 )
 
     def _validate_fields(self, text: str) -> bool:
-        """Validate all fields, including those in format specs. Return whether there are any."""
+        """Validate each field in `text`, and return whether `text` has any fields.
+
+        Fields that are nested in a format spec, such as `width` in `{id:{width}}`, are included.
+        """
         try:
             parts = list(string.Formatter().parse(text))
         except ValueError as error:
@@ -125,7 +132,10 @@ class NameTemplate:
 
 
 class ResultNameTemplate(NameTemplate):
-    """A stricter template for `once`, where a name collision returns another call's result."""
+    """A name template for `once`, with extra checks that keep the names of calls distinct.
+
+    If two unrelated calls had the same name, one call would receive the other's cached result.
+    """
 
     def __init__(self, text: str, function: Callable[..., Any]) -> None:
         super().__init__(text, function)
@@ -154,7 +164,8 @@ class ResultNameTemplate(NameTemplate):
                 f"one result; pass a value, or write {{{field}!r}} if that is intended"
             )
         if isinstance(value, str) and any(part[1] for part in following):
-            # Escape the separator, so that "a:b", "c" and "a", "b:c" get different names.
+            # Escape the separator inside the value. Otherwise the template "{x}:{y}" would produce
+            # the same name for the arguments ("a:b", "c") and ("a", "b:c").
             separator = following[0][0][:1]
             text = "".join(f"%{ord(c):02X}" if c in ("%", separator) else c for c in text)
         return text
@@ -172,14 +183,14 @@ def make_decorator(
     Args:
         method_name: The name of the client method, for error messages.
         template: The lock name template.
-        run_call: Runs each call of the decorated function.
-        template_class: Parses and renders the template.
-        validate: Checks the function when it is decorated, and again at the first call, when
-            forward references in its annotations can be resolved.
+        run_call: A function that runs each call of the decorated function under its lock.
+        template_class: The class that parses and renders the template.
+        validate: A function that checks the decorated function. It runs at decoration time. It
+            runs again at the first call, when forward references in annotations can be resolved.
 
     Raises:
-        TypeError: `template` is not a string. The decorator raises it if the function is not
-            async.
+        TypeError: `template` is not a string. The returned decorator also raises `TypeError` if it
+            is applied to a function that is not async.
     """
     if not isinstance(template, str):
         raise TypeError(

@@ -12,12 +12,12 @@ from .._core.lock import Lock
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """The leader at the time of `Election.leader()`.
+    """Information about the leader of an election, returned by `Election.leader()`.
 
     Args:
-        holder: The leader's `<label>:<client id>`.
-        number: The term number. None on a quorum without fencing, or if another library holds
-            the lock.
+        holder: The client that is the leader, in the form `<label>:<client id>`.
+        number: The term number, which increases each time a leader is elected. It is None if the
+            client uses Redlock without fencing, or if another library holds the election's lock.
     """
 
     holder: str
@@ -27,12 +27,13 @@ class Leader:
 class Election:
     """A leader election with at most one leader at a time, returned by `LockClient.election`.
 
-    `async with locks.election("scheduler") as term` waits until the task becomes the leader.
-    Leaving the block resigns, and the next candidate in the queue takes over immediately. A quorum
-    has no queue, so its candidates poll.
+    `async with locks.election("scheduler") as term` waits until the task becomes the leader. The
+    leader resigns when it leaves the block, and the next candidate in the queue takes over
+    immediately. With Redlock there is no queue, so the candidates poll instead.
 
-    An election is an ordinary lock with the same name. It makes the same requests and raises the
-    same errors as `Lock`, and cannot have a leader while that lock is held.
+    An election is implemented as an ordinary lock with the election's name, so it makes the same
+    requests and raises the same errors as `Lock`. If other code acquires a lock with that name, no
+    candidate can be elected until the lock is free again.
     """
 
     def __init__(self, lock: Lock) -> None:
@@ -44,10 +45,11 @@ class Election:
         return self._lock.name
 
     async def leader(self) -> Leader | None:
-        """Return the current leader, which may be this task, or None if there is none.
+        """Return the current leader, or None if there is no leader.
 
-        Makes one read-only request (on a quorum, one per node), and is safe to cancel. The leader
-        may have changed by the time this returns.
+        The leader may be the calling task itself, and may have changed by the time this method
+        returns. The method makes one read-only request (one per node with Redlock), and is safe to
+        cancel.
 
         Raises:
             ServerUnreachable: The server did not respond within `request_timeout`.
@@ -85,10 +87,10 @@ class Term:
 
     @property
     def fencing_token(self) -> int:
-        """The same value as `number`, so that a term can be passed to `fence.claim()`.
+        """The term number, under the attribute name that `fence.claim()` expects.
 
         Raises:
-            RuntimeError: The client is a quorum without fencing.
+            RuntimeError: The client uses Redlock without fencing.
         """
         return self._lease.fencing_token
 
@@ -96,29 +98,34 @@ class Term:
     def number(self) -> int:
         """The term number, which increases with every term.
 
-        This is the fencing token, so storage can use it to reject writes from a former leader.
+        The number is also a fencing token: your storage can use it to reject writes from a former
+        leader.
 
         Raises:
-            RuntimeError: The client is a quorum without fencing.
+            RuntimeError: The client uses Redlock without fencing.
         """
         return self._lease.fencing_token
 
     @property
     def is_leading(self) -> bool:
-        """Whether the term is still valid by the local clock. Does not contact the server."""
+        """Whether this term is still valid according to the local clock.
+
+        Reading this property does not contact the server.
+        """
         return self._lease.is_held
 
     def check(self, min_left: float = 0.0) -> None:
         """Raise an error unless the term is valid for at least `min_left` more seconds.
 
-        Call this before each side effect. Like `Lease.check`, it does not contact the server.
+        Call this before each action that only the leader may perform. Like `Lease.check`, it does
+        not contact the server.
 
         Args:
             min_left: The required remaining time in seconds, at least 0.
 
         Raises:
-            LeaseLostError: Leadership was lost, or less than `min_left` remains (the reason is then
-                `TOO_LITTLE_TIME`).
+            LeaseLostError: Leadership was lost, or fewer than `min_left` seconds remain. In the
+                second case, the error's reason is `TOO_LITTLE_TIME`.
             RuntimeError: The leader has resigned.
             TypeError, ValueError: `min_left` is invalid.
         """
@@ -127,7 +134,8 @@ class Term:
     async def guard(self, connection: object) -> None:
         """Prevent a new term from starting until the transaction on `connection` ends.
 
-        Requires the PostgreSQL backend. Errors and cancellation are the same as for `Lease.guard`.
+        Requires the PostgreSQL backend. This method raises the same errors as `Lease.guard`, and
+        behaves the same way when it is cancelled.
 
         Args:
             connection: An asyncpg, psycopg or SQLAlchemy connection with an open transaction.

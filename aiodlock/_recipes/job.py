@@ -1,11 +1,13 @@
-"""Jobs: work that runs repeatedly, on one instance of a service at a time.
+"""Jobs, which run a function repeatedly on one instance of a service at a time.
 
-A job is a lock that is acquired again for each run. To delay the next run, either until it is due
-or after a failure, the release leaves the lock in cooldown. The schedule is therefore stored on the
-server, and no instance has to stay alive or know about the others.
+An instance acquires the job's lock for each run. When it releases the lock, it can set a cooldown,
+which is a period during which no instance can acquire the lock. The cooldown lasts until the next
+run is due or, after a failure, until the run should be retried. The schedule is therefore stored on
+the server, so no instance has to stay alive or know about the others.
 
-The work runs in its own task, so that an exception from the work, including `CancelledError`, can
-be told apart from a cancellation of `JobRunner.run` by its caller or by a lost lease.
+The user's function (`work`) runs in its own task. This lets `JobRunner.run` distinguish an
+exception raised by `work`, even `CancelledError`, from its own cancellation by the caller or by the
+loss of the lease.
 """
 
 from __future__ import annotations
@@ -40,14 +42,15 @@ JobFunction: TypeAlias = Callable[[Lease], Coroutine[Any, Any, object]]
 
 
 class JobRunner:
-    """The implementation of `LockClient.run` on one instance.
+    """Runs a job on this instance of the service. Implements `LockClient.run`.
 
     Args:
-        make_lock: Creates the job's lock with the given policy.
+        make_lock: A function that creates the job's lock with the given policy.
         work: The function to run while the lock is held.
-        every: Seconds between the starts of two runs. If None, the job ends when the work returns.
-        retry: The backoff after consecutive failures.
-        max_hold: The time limit for one run in seconds, or None.
+        every: Seconds from the start of one run to the start of the next. If None, the job ends
+            when `work` returns.
+        retry: The backoff that determines how long to wait after a failed run.
+        max_hold: The time limit for one run in seconds, or None for no limit.
     """
 
     def __init__(
@@ -66,14 +69,15 @@ class JobRunner:
         self._every = every
         self._retry = validate_retry(retry)
         self._max_hold = max_hold
-        self._consecutive_failures = 0  # Counted separately by each instance.
-        # The end of a cooldown that the server may not have stored.
+        self._consecutive_failures = 0  # Only failures on this instance are counted.
+        # When the last cooldown that this instance requested ends. The time is remembered until the
+        # server is known to have stored the cooldown.
         self._pending_cooldown_until = -math.inf
         self._has_connected = self._has_warned = False
-        self._has_succeeded = False  # Whether the work completed under the current lease.
+        self._has_succeeded = False  # Whether `work` succeeded in the current run.
 
     async def run(self) -> None:
-        """Run until cancelled or, without `every`, until the work returns."""
+        """Run the job until cancelled. If `every` is None, also stop once `work` returns."""
         name = self._lock.name
         backoff = AccessBackoff(name)
         try:
@@ -88,7 +92,8 @@ class JobRunner:
                             raise
                         await backoff.wait(error)
         except Exception as error:
-            # A job usually runs in a task that is not awaited until shutdown.
+            # Log the error now. A job usually runs in a task that is not awaited until shutdown, so
+            # the exception alone could go unnoticed.
             _log.error("Job %r stopped: %s", name, error, extra={"lock_name": name})
             raise
 
@@ -98,7 +103,11 @@ class JobRunner:
         return StaleCooldownMonitor(self._lock, self._every).run_in_background()
 
     async def _acquire_and_run(self) -> None:
-        """Acquire the lock, then run the work or store the cooldown of the previous run."""
+        """Acquire the lock and run `work` once.
+
+        If the cooldown after the previous run may not have reached the server and has not ended
+        yet, skip `work` and store that cooldown again.
+        """
         self._has_succeeded = False
         async with self._lock as lease:
             self._has_connected, controller = True, get_controller(lease)
@@ -108,7 +117,8 @@ class JobRunner:
                 await self._run_and_reschedule(lease)
             was_released_by_work = lease.state == "released"
         if controller.is_release_confirmed and not was_released_by_work:
-            # The cooldown is stored, so break_lock() can now start the next run.
+            # The server has stored the cooldown, so forget the local copy. Otherwise this instance
+            # would restore the cooldown after a user removed it with break_lock().
             self._pending_cooldown_until = -math.inf
 
     def _log_loss(self, lost_error: LeaseLostError) -> None:
@@ -125,7 +135,9 @@ class JobRunner:
         if refused.ttl_left is None or not tokens.is_cooldown(refused.value):
             return
         if clock.now() + refused.ttl_left + _TTL_ROUNDING_S >= self._pending_cooldown_until:
-            # The pending cooldown was stored after all, by a retried release or another instance.
+            # The server has a cooldown that lasts at least as long as the one this instance
+            # requested, so there is no need to store it again. Either a retried release or another
+            # instance stored it.
             self._pending_cooldown_until = -math.inf
         is_too_long = refused.ttl_left > self._retry.maximum + COOLDOWN_TOLERANCE_S
         if self._every is None and is_too_long and not self._has_warned:
@@ -141,13 +153,14 @@ class JobRunner:
     async def _call_work(self, lease: Lease) -> None:
         await self._work(lease)
         if self._every is None and get_controller(lease).lost_reason is not None:
-            lease.check()  # Work that returns because its lease was lost has not finished.
+            lease.check()  # Returning after losing the lease is not a success, so raise.
 
     async def _run_and_reschedule(self, lease: Lease) -> None:
-        """Run the work and schedule the next run. Always waits for the work to end.
+        """Run `work` and schedule the next run. Never return while `work` is still running.
 
-        If the caller cancels before the work finishes, the run does not count and no cooldown is
-        set. If the lease is lost, the next run is delayed as it would be after a failure.
+        If the caller cancels this method before `work` finishes, no cooldown is set, so another
+        instance can start immediately. If the lease is lost, the next run is delayed as it would be
+        after a failure.
         """
         started_at, cancelled = clock.now(), None
         work_task = asyncio.create_task(self._call_work(lease), name=f"aiodlock job {lease.name!r}")
@@ -165,7 +178,7 @@ class JobRunner:
         controller = get_controller(lease)
         is_interrupted = was_cancelled and cancelled is not None
         if isinstance(error, LeaseLostError) and not controller.is_active:
-            is_interrupted = True  # The work detected the loss itself.
+            is_interrupted = True  # `work` noticed the lost lease before it was cancelled.
         elif error is not None and not (
             is_interrupted and isinstance(error, asyncio.CancelledError)
         ):
@@ -174,7 +187,8 @@ class JobRunner:
             self._schedule_next_run(controller, started_at, has_failed=error is not None)
             self._has_succeeded = error is None
         elif controller.lost_reason not in (None, LostReason.CLOSED):
-            # Back off, in case the work itself causes the loss by blocking the event loop.
+            # Delay the next run as after a failure. `work` may have caused the loss by blocking the
+            # event loop, and an immediate retry would lose the lease again.
             self._schedule_next_run(controller, started_at, has_failed=True)
         if cancelled is not None:
             raise cancelled
@@ -203,7 +217,11 @@ class JobRunner:
     async def _wait_for_cancelled_work(
         self, work_task: asyncio.Task[object]
     ) -> asyncio.CancelledError | None:
-        """Wait for cancelled work, without a time limit. Return any cancellation received."""
+        """Wait, without a time limit, for the cancelled `work_task` to end.
+
+        If the calling task is cancelled during the wait, return the `CancelledError` instead of
+        raising it. Otherwise return None.
+        """
         return await wait_shielded(work_task, timeout=math.inf)
 
 

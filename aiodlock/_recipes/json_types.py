@@ -1,4 +1,4 @@
-"""Check whether the declared return type of a function survives a round trip through JSON."""
+"""Checks that a function's declared return type can be saved as JSON and loaded unchanged."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ _JSON_TYPES: Final = (str, int, float, bool, types.NoneType, list, dict)
 
 
 def validate_return_type(function: Callable[..., Any]) -> None:
-    """Raise TypeError if JSON cannot restore the return type. Skip unresolvable annotations."""
+    """Raise TypeError if the function's return type cannot be restored from JSON.
+
+    Annotations that cannot be resolved are ignored.
+    """
     original = inspect.unwrap(function)
     namespace = dict(getattr(original, "__globals__", {}))
     with contextlib.suppress(TypeError, ValueError):
@@ -32,12 +35,16 @@ def validate_return_type(function: Callable[..., Any]) -> None:
 def _find_unsupported(
     hint: Any, supported: tuple[type, ...], namespace: dict[str, Any], seen: list[object]
 ) -> Iterator[str]:
-    """Yield the name of each class in `hint` that accepts none of the `supported` types."""
+    """Yield the name of each class in the type hint that cannot be restored from JSON.
+
+    A class can be restored if it is one of the `supported` types or a base class of one of them.
+    """
     if hint is Any or hint is inspect.Signature.empty or (hint, supported) in seen:
         return
-    seen.append((hint, supported))  # Types can be recursive.
+    seen.append((hint, supported))  # Avoid infinite recursion on recursive types.
     origin = get_origin(hint) or hint
-    # Evaluating an annotation can raise anything, and so can issubclass() with a protocol.
+    # Skip a hint that cannot be checked. Evaluating an annotation can raise any exception, and
+    # issubclass() can fail for a Protocol class.
     with contextlib.suppress(Exception):
         if (parts := _expand_hint(hint, namespace)) is None:
             parts = list(get_args(hint))
@@ -51,7 +58,7 @@ def _find_unsupported(
 
 
 def _expand_hint(hint: Any, namespace: dict[str, Any]) -> list[Any] | None:
-    """Return the types that a typing construct refers to, or None for an ordinary class."""
+    """Return the types inside a hint such as a union or an alias, or None for a plain class."""
     origin, parts = get_origin(hint) or hint, list(get_args(hint))
     if isinstance(hint, str | ForwardRef):
         parts = [eval(hint if isinstance(hint, str) else hint.__forward_arg__, namespace)]
@@ -61,9 +68,9 @@ def _expand_hint(hint: Any, namespace: dict[str, Any]) -> list[Any] | None:
         parts = [type(value) for value in parts]
     elif isinstance(hint, typing.NewType):
         parts = [hint.__supertype__]
-    elif hasattr(origin, "__value__"):  # A `type` statement.
+    elif hasattr(origin, "__value__"):  # An alias defined by a `type` statement.
         parts.append(origin.__value__)
-    elif hasattr(origin, "__required_keys__"):  # A TypedDict, also from typing_extensions.
+    elif hasattr(origin, "__required_keys__"):  # A TypedDict (typing or typing_extensions).
         parts.extend(typing.get_type_hints(origin).values())
     elif isinstance(origin, type) and origin is not types.UnionType:
         return None

@@ -16,9 +16,9 @@ from .._core.lock import Lock, pop_task_entry
 from .._core.scope import LeaseScope, start_releases
 from .._core.tasks import can_await
 
-# If earlier locks used up `wait_timeout`, each remaining lock still gets one attempt, just as a
-# single wait ends with a final attempt. No attempt starts later than `LAST_ATTEMPT_TIMEOUT_S` after
-# the deadline.
+# The timeout for each remaining lock after the earlier locks have used up `wait_timeout`. It is
+# just long enough for one attempt. Once the deadline is more than `LAST_ATTEMPT_TIMEOUT_S` in the
+# past, no further lock is attempted.
 _MIN_WAIT_TIMEOUT_S: Final = 0.001
 
 
@@ -30,16 +30,19 @@ class MultiLock:
     number of tasks can share one `MultiLock`.
 
     Entering the block calls `Lock.acquire` for each lock. If a call fails, the locks acquired so
-    far are released and its error propagates. `LeaseLostError` is raised if one lease is lost
-    while waiting for a later lock. After a wait, the earlier leases are extended to their full TTL,
-    with the requests and errors of `Lease.extend`; `wait_timeout` does not limit those requests.
+    far are released and the error propagates. If an acquired lock is lost while the task waits for
+    a later lock, `LeaseLostError` is raised.
 
-    Leaving the block releases all locks concurrently, and raises the same errors as leaving a
-    `Lock`. If several leases were lost, `LeaseLostError` names the first and lists the others in
-    its notes.
+    If the task had to wait for a lock, the leases that it acquired before the wait are extended to
+    their full TTL before the block starts. This calls `Lease.extend` and can raise its errors.
+    `wait_timeout` does not apply to these calls.
 
-    If the task is cancelled while acquiring, the locks acquired so far are released. The
-    cancellation is delayed by at most 1 s for that.
+    Leaving the block releases all locks concurrently, and raises the same errors as leaving the
+    block of a single `Lock`. If several leases were lost, `LeaseLostError` names the first lost
+    lock and lists the others in the exception's notes.
+
+    If the task is cancelled while acquiring, the locks acquired so far are released. Releasing them
+    delays the cancellation by at most 1 s.
     """
 
     def __init__(
@@ -48,7 +51,7 @@ class MultiLock:
         self._locks = sorted(locks, key=lambda lock: lock.name.encode())
         self._wait_timeout = wait_timeout
         self._cancel_on_loss = cancel_on_loss
-        self._entries: list[tuple[LeaseScope, MultiLease]] = []  # Open blocks, newest last.
+        self._entries: list[tuple[LeaseScope, MultiLease]] = []  # One per `async with` block.
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -76,8 +79,8 @@ class MultiLock:
         except BaseException as error:
             await _roll_back(scope, [get_controller(lease) for lease in leases.values()], error)
             raise
-        # Apply `on_lost` only now. While acquiring, a lost lease must always cancel the wait for
-        # the next lock.
+        # Apply the `on_lost` option only after all locks are acquired. Until then, losing a lease
+        # must cancel the wait for the next lock regardless of that option.
         for lease in leases.values():
             get_controller(lease).cancel_on_loss = self._cancel_on_loss
         self._entries.append((scope, multi_lease))
@@ -121,13 +124,16 @@ class MultiLease(Mapping[str, Lease]):
         """A mapping from lock name to fencing token.
 
         Raises:
-            RuntimeError: The client is a quorum without fencing.
+            RuntimeError: The client uses Redlock without fencing.
         """
         return {name: lease.fencing_token for name, lease in self._leases.items()}
 
     @property
     def is_held(self) -> bool:
-        """Whether all leases are still valid by the local clock. Does not contact the server."""
+        """Whether all leases are still valid according to the local clock.
+
+        Reading this property does not contact the server.
+        """
         return all(lease.is_held for lease in self._leases.values())
 
     def check(self, min_left: float = 0.0) -> None:
@@ -139,7 +145,8 @@ class MultiLease(Mapping[str, Lease]):
             min_left: The required remaining time in seconds, at least 0.
 
         Raises:
-            LeaseLostError: A lease is lost or has too little time left. Names the first such lease.
+            LeaseLostError: A lease is lost, or has fewer than `min_left` seconds remaining. The
+                error names the first such lease.
             RuntimeError: A lease was released.
             TypeError, ValueError: `min_left` is invalid.
         """
@@ -149,17 +156,19 @@ class MultiLease(Mapping[str, Lease]):
     async def extend(self, ttl: float | None = None) -> float:
         """Extend every lease so that at least `ttl` seconds remain.
 
-        Calls `Lease.extend` on each lease in turn, with the same errors and cancellation behavior.
-        After an error, the other leases may or may not have been extended.
+        Calls `Lease.extend` on each lease in turn. See that method for errors and cancellation. If
+        one call fails, the other leases may or may not have been extended.
 
         Args:
             ttl: Time to live in seconds, at least 0.01. Defaults to the TTL of the locks.
 
         Returns:
-            The shortest remaining validity in seconds, measured from before the first request.
+            The number of seconds until the first lease expires, counted from the start of this
+            call.
         """
         started_at = clock.now()
-        # Extend in the caller's task, so that a loss is raised there directly.
+        # Extend the leases one by one instead of in separate tasks, so that LeaseLostError is
+        # raised directly in the caller's task.
         for lease in self._leases.values():
             await lease.extend(ttl)
         return min(get_controller(lease).deadline for lease in self._leases.values()) - started_at
@@ -167,8 +176,8 @@ class MultiLease(Mapping[str, Lease]):
     async def guard(self, connection: object) -> None:
         """Prevent others from acquiring these locks until the transaction on `connection` ends.
 
-        Requires the PostgreSQL backend. Calls `Lease.guard` on each lease in turn, with the same
-        errors and cancellation behavior.
+        Requires the PostgreSQL backend. Calls `Lease.guard` on each lease in turn. See that method
+        for errors and cancellation.
 
         Args:
             connection: An asyncpg, psycopg or SQLAlchemy connection with an open transaction.
@@ -197,7 +206,7 @@ class MultiLease(Mapping[str, Lease]):
 
 
 async def _extend_after_waiting(leases: Sequence[Lease]) -> None:
-    """Restore the full TTL of each lease that aged during the wait for a later one."""
+    """Extend to their full TTL the leases that were held while waiting for a later lock."""
     waited_indexes = (
         index for index, lease in enumerate(leases) if get_controller(lease).has_waited
     )
@@ -208,7 +217,7 @@ async def _extend_after_waiting(leases: Sequence[Lease]) -> None:
 async def _roll_back(
     scope: LeaseScope, controllers: list[LeaseController], error: BaseException
 ) -> None:
-    """Release the locks acquired so far, after acquiring a later one failed."""
+    """Release the locks acquired so far, because the remaining locks could not be acquired."""
     if not can_await(error):
         for controller in controllers:
             controller.exit_scope()
@@ -229,7 +238,7 @@ async def _roll_back(
 
 
 def _make_skipped_timeout_error(name: str, acquired_count: int, total_count: int) -> LockTimeout:
-    """Build the error for a lock that was never attempted because the time was used up."""
+    """Build the error for a lock that was skipped because `wait_timeout` had already passed."""
     return LockTimeout(
         f"Timed out acquiring lock {name!r}: wait_timeout was used up by the first "
         f"{acquired_count} of {total_count} locks",

@@ -19,7 +19,7 @@ _MAX_RESULT_BYTES: Final = 1_000_000
 
 
 class _OncePolicy(LockPolicy):
-    """An exclusive lock that is not granted while a cached result exists."""
+    """The policy for an exclusive lock that cannot be acquired while a cached result exists."""
 
     def create_acquisition(self, name: str, holder: str, number: int) -> Acquisition:
         return OnceAcquisition(name, tokens.format_owner_token(holder, number))
@@ -29,10 +29,10 @@ ONCE_POLICY: Final = _OncePolicy()
 
 
 class OnceRunner:
-    """Runs the calls of one function decorated with `once`.
+    """Runs the calls of a function that is decorated with `once`, and caches their results.
 
-    A result is stored as `<fencing token><s or b> <output of dumps>`. The letter records whether
-    `dumps` returned str or bytes, so that `loads` receives the same type.
+    A result is stored as `<fencing token><type> <output of dumps>`. The type is `s` if `dumps`
+    returned str and `b` if it returned bytes, so that `loads` can be given the same type.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class OnceRunner:
             raise
 
     def _serialize(self, name: str, fencing_token: int, value: object) -> tuple[str, Any]:
-        """Return the text to store, and the result that callers will read from it."""
+        """Return the text to store for `value`, and the result of loading that text again."""
         try:
             stored = f"{fencing_token}{self._encode(value)}"
             result = self._decode(stored)  # Never cache a result that cannot be loaded.

@@ -16,37 +16,40 @@ from .._core.tasks import get_current_task_or_none
 
 
 class ReentrantLease(Lease):
-    """A lease shared by all nested acquisitions of one task.
+    """A lease that is shared when one task acquires a reentrant lock several times.
 
-    Each acquisition adds an entry, and removing the last entry releases the lock. An `async with`
-    block takes the newest entry that does not belong to a block yet. It removes that entry on exit,
-    unless a `release()` inside the block has already done so.
+    The lease keeps a list with one entry per acquisition, and releases the lock when the last entry
+    is removed. On entry, an `async with` block is assigned the newest entry that no other block is
+    using. On exit, the block removes its entry, unless a call to `release()` inside the block has
+    already removed it.
     """
 
     def __init__(self, controller: LeaseController) -> None:
         super().__init__(controller)
-        self._entries: list[LeaseScope | None] = [None]  # Unreleased acquisitions, newest last.
-        self._scopes: list[LeaseScope] = []  # Open blocks, innermost last.
-        # Both references are weak, so that an abandoned lease is garbage-collected and stops being
-        # extended, even though its task could still reenter it.
+        self._entries: list[LeaseScope | None] = [None]  # One per acquisition, newest last.
+        self._scopes: list[LeaseScope] = []  # Active `async with` blocks, innermost last.
+        # Use weak references in both directions. If the user drops the lease without releasing it,
+        # the lease must be garbage-collected so that it is no longer extended. That applies even if
+        # the task that acquired the lease is still running.
         self._task = weakref.ref(asyncio.current_task() or self)
         controller.reentrant_lease_ref = weakref.ref(self)
 
     @property
     def can_reenter(self) -> bool:
-        """Whether an acquisition by the current task reuses this lease.
+        """Whether the current task gets this lease again if it acquires the same lock.
 
-        A lost lease is still reused while one of its blocks is open, so that the loss is reported.
+        This is true even for a lost lease as long as the task is inside one of the lease's
+        `async with` blocks. The nested acquisition then raises `LeaseLostError`.
         """
         is_owner_task = self._task() is get_current_task_or_none()
         return is_owner_task and bool(self._entries) and (bool(self._scopes) or self.is_held)
 
     def reenter(self) -> None:
-        """Add an entry for a nested acquisition.
+        """Record that the task has acquired the lock one more time.
 
         Raises:
-            LeaseLostError: The lease is lost. A new lease would hide that from the enclosing
-                blocks.
+            LeaseLostError: The lease is lost. Acquiring a new lease instead would hide the loss
+                from the enclosing `async with` blocks.
         """
         self.check()
         self._entries.append(None)
@@ -85,18 +88,18 @@ class ReentrantLease(Lease):
             self._scopes.pop()
 
     def _remove_entry(self, scope: LeaseScope) -> bool:
-        """Remove an exiting block's entry, if any. Return whether the lease is no longer needed."""
+        """Remove the entry of an exiting block, and return whether to release the lock."""
         if scope in self._entries:
             self._entries.remove(scope)
         if self._controller.is_active:
             return not self._entries
-        # A lost lease cannot be reentered, but a closing client keeps extending it until the last
-        # block exits.
+        # The lease is lost, so only the number of active blocks matters. Wait for the outermost
+        # block, because a client that is closing keeps extending the lease until that block exits.
         return len(self._scopes) == 1
 
 
 class _ReentrantPolicy(LockPolicy):
-    """An exclusive lock that returns the existing lease if the task already holds it."""
+    """The policy for an exclusive lock that the task holding it can acquire again."""
 
     def create_lease(self, controller: LeaseController) -> Lease:
         return ReentrantLease(controller)

@@ -18,7 +18,8 @@ from .._core.tokens import Access
 _MAX_PERMITS: Final = 1_000_000_000
 
 
-# Advice for a task that would deadlock with itself, keyed by (access held, access requested).
+# Advice to include in the error when a task waits for a lock that it already holds. Each key is a
+# pair of the access that the task has and the access that it requests.
 _SELF_DEADLOCK_HINTS: Final[dict[tuple[Access | None, Access | None], str]] = {
     ("reading", "writing"): (
         "a read lock cannot be upgraded, because two upgrading readers would deadlock; "
@@ -32,7 +33,11 @@ _SELF_DEADLOCK_HINTS: Final[dict[tuple[Access | None, Access | None], str]] = {
 
 
 class SharedLockPolicy(LockPolicy):
-    """A lock that can have several holders. The owner token's suffix encodes the type of access."""
+    """The policy for read locks, write locks and semaphores.
+
+    `token_suffix` is appended to each owner token, and tells the backend which type of access the
+    caller requests.
+    """
 
     def __init__(self, token_suffix: str) -> None:
         self.token_suffix = token_suffix
@@ -71,10 +76,12 @@ WRITE_POLICY: Final = SharedLockPolicy(tokens.WRITE_SUFFIX)
 class ReadLock(Lock):
     """The shared side of a read-write lock, returned by `LockClient.reader`.
 
-    Any number of readers can hold the lock together, but never together with a writer. Readers and
-    writers wait in the same queue, so neither can starve the other: a reader that arrives while a
-    writer is waiting queues behind that writer. A quorum has no queue, so readers can starve a
-    writer there. This class has the same methods as `Lock`.
+    Any number of readers can hold the lock at the same time, but never while a writer holds it.
+    This class has the same methods as `Lock`.
+
+    Readers and writers wait in the same queue, so a reader that arrives while a writer is waiting
+    goes behind that writer. Neither side can therefore starve the other. The exception is Redlock,
+    which has no queue: a steady stream of readers can keep a writer waiting indefinitely.
     """
 
 
@@ -89,11 +96,12 @@ class WriteLock(Lock):
 class Semaphore(Lock):
     """A lock with at most `permits` holders at a time, returned by `LockClient.semaphore`.
 
-    Each lease is one permit and has its own TTL, so the permit of a crashed holder becomes
-    available when its lease expires. This class has the same methods as `Lock`.
+    Each holder gets a lease on one permit. Every lease has its own TTL, so the permit of a crashed
+    holder becomes available when its lease expires. This class has the same methods as `Lock`.
 
-    Clients that use the same name with different values of `permits` share one semaphore. The
-    smallest value among the current holders and the caller applies.
+    Clients that use the same name share one semaphore, even if they pass different values for
+    `permits`. In that case, the limit is the smallest value passed by any current holder or by the
+    client that is trying to acquire.
     """
 
     def __init__(
@@ -109,12 +117,12 @@ class Semaphore(Lock):
 
     @property
     def permits(self) -> int:
-        """The maximum number of concurrent holders that this object allows."""
+        """The maximum number of concurrent holders, as passed to `LockClient.semaphore`."""
         return self._permits
 
 
 def validate_permits(permits: object) -> int:
-    """Return `permits` if it is an int in the allowed range; otherwise raise."""
+    """Return `permits` if it is an int in the allowed range, or raise TypeError or ValueError."""
     requirement = f"permits must be an int from 1 to {_MAX_PERMITS}"
     if not isinstance(permits, int) or isinstance(permits, bool):
         raise TypeError(f"{requirement}; got {permits!r}")

@@ -1,4 +1,7 @@
-"""Helpers for jobs and partitioners that handle denied access and outdated cooldowns."""
+"""Helpers that keep jobs and partitioners running over long periods.
+
+They retry when the server denies access, and shorten cooldowns left by an earlier schedule.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +23,8 @@ from .._core.tasks import can_await, wait_shielded
 
 _log = logging.getLogger("aiodlock")
 
-# A cooldown can appear up to this much longer than it was set, because of latency and because etcd
-# rounds TTLs to whole seconds.
+# The server can report a cooldown as up to this much longer than the requested duration. The causes
+# are network latency and etcd's rounding of TTLs to whole seconds.
 COOLDOWN_TOLERANCE_S: Final = 3.0
 _MIN_CHECK_INTERVAL_S: Final = 1.0
 _MAX_CHECK_INTERVAL_S: Final = 30.0
@@ -30,7 +33,7 @@ _DENIED_LOG_INTERVAL_S: Final = 60.0
 
 
 class StandbyPolicy(LockPolicy):
-    """An exclusive lock that reports each refused attempt to a callback."""
+    """The policy for an exclusive lock that calls `callback` whenever the lock is unavailable."""
 
     def __init__(self, callback: Callable[[Refused], None]) -> None:
         self._callback = callback
@@ -40,7 +43,7 @@ class StandbyPolicy(LockPolicy):
 
 
 class AccessBackoff:
-    """Delays retries while the server denies access, as during a credential rotation."""
+    """Delays retries while the server denies access, for example while credentials are rotated."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -48,7 +51,10 @@ class AccessBackoff:
         self._log_after = -math.inf
 
     async def wait(self, error: NotAllowedError) -> None:
-        """Sleep before the next attempt. Once a minute, log the error and restart the backoff."""
+        """Sleep before the next attempt.
+
+        At most once a minute, also log the error and reset the delay to its initial value.
+        """
         if clock.now() >= self._log_after:
             self._log_after, self._denials = clock.now() + _DENIED_LOG_INTERVAL_S, 0
             fields = {"lock_name": self._name}
@@ -58,10 +64,12 @@ class AccessBackoff:
 
 
 class StaleCooldownMonitor:
-    """Ends a cooldown that was stored with a longer `every` than this instance uses.
+    """Makes a job follow its new schedule after the `every` option has been reduced.
 
-    The check is repeated because, during a rolling deployment, an old instance can store another
-    long cooldown at any time.
+    After each run, a job's lock stays in cooldown until the next run is due. If that run used a
+    longer `every` than this instance does, this class ends the cooldown early. It checks
+    repeatedly, because an old instance can store another long cooldown at any time during a rolling
+    deployment.
     """
 
     def __init__(self, lock: Lock, every: float) -> None:
@@ -72,7 +80,7 @@ class StaleCooldownMonitor:
 
     @contextlib.asynccontextmanager
     async def run_in_background(self) -> AsyncIterator[None]:
-        """Check for outdated cooldowns in a background task until the block ends."""
+        """Look for cooldowns that are too long in a background task, until the block ends."""
         task = asyncio.create_task(self._run(), name=f"aiodlock cooldown {self._lock.name!r}")
         is_await_allowed = True
         try:
@@ -90,8 +98,8 @@ class StaleCooldownMonitor:
 
     async def _run(self) -> None:
         interval = min(max(self._every, _MIN_CHECK_INTERVAL_S), _MAX_CHECK_INTERVAL_S)
-        # Suppress errors here, because the job runs into the same ones and reports them.
-        # RuntimeError means that the client is closed.
+        # Ignore lock errors here, because the job itself gets the same errors and reports them.
+        # Stop on RuntimeError, which means that the client has been closed.
         with contextlib.suppress(RuntimeError):
             while True:
                 delay = interval
@@ -100,7 +108,12 @@ class StaleCooldownMonitor:
                 await asyncio.sleep(delay)
 
     async def _end_overdue_cooldown(self) -> float:
-        """End an overdue cooldown. Return the seconds until one is due, or infinity."""
+        """End the lock's cooldown early if `every` seconds have passed since the last run began.
+
+        Returns:
+            The number of seconds until the cooldown should be ended, or infinity if there is
+            nothing left to do.
+        """
         snapshot = await self._lock._inspect()  # noqa: SLF001 - inspect() hides the stored value
         holder, now = next(iter(snapshot.holders), None), clock.now()
         if holder is None or not tokens.is_cooldown(holder.value):
@@ -108,9 +121,12 @@ class StaleCooldownMonitor:
             return math.inf
         ttl_left = holder.ttl_left or 0.0
         if holder.value != self._cooldown_value:
-            # If the start time of the last run is uncertain, count from now, which is never too
-            # early. There are three such cases: etcd does not record the time, the clocks of a
-            # quorum may differ, and after a lost reply a run can start up to a TTL after its grant.
+            # The next run is due `every` seconds after the last run started. If that start time is
+            # uncertain, count from now, so that the next run is never early. It is uncertain in
+            # three cases:
+            # - etcd does not record when a lock was acquired.
+            # - With Redlock, the clocks of the nodes may differ.
+            # - After a lost reply, a run can start up to one TTL after the server granted the lock.
             age = holder.held_for or 0.0
             if snapshot.votes or age + ttl_left <= self._every + self._lock.ttl:
                 age = 0.0
@@ -121,7 +137,8 @@ class StaleCooldownMonitor:
         if due_in > 0:
             return due_in
         self._cooldown_value = None
-        # No lease has the owner token of a cooldown, so this cannot break a running job.
+        # This removes the lock only if it still has the cooldown's value. A running job has a
+        # different value, so it is never interrupted.
         if await self._lock._break_lease(holder.value):  # noqa: SLF001
             _log.warning(
                 "Job %r is due with every=%g; ended an earlier cooldown that had %.0f s left",

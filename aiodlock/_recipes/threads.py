@@ -23,19 +23,22 @@ _log = logging.getLogger("aiodlock")
 async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
     """Run a blocking function in a thread, and wait for it even if the caller is cancelled.
 
-    Use this instead of `asyncio.to_thread` while you hold a lock. A thread cannot be interrupted,
-    so cancelling `asyncio.to_thread` releases the lock while the function is still running.
+    Use this instead of `asyncio.to_thread` while you hold a lock. A thread cannot be interrupted.
+    If a task is cancelled in `asyncio.to_thread`, it leaves its `async with` block and releases the
+    lock while the function is still running.
 
-    The lease can still be lost through an outage, `max_hold`, `break_lock()` or closing the client.
-    A long function should call `lease.check()` between its steps.
+    The lease can still be lost while the function runs: the server may become unreachable,
+    `max_hold` may pass, someone may call `break_lock()`, or the client may be closed. A
+    long-running function should therefore call `lease.check()` between its steps.
 
-    If the call is cancelled before the function has started, the function is skipped. Otherwise the
-    cancellation, including that of `asyncio.timeout`, is delayed until the function ends, with no
-    time limit. The function's result is then discarded. If it raised an exception other than
-    `LeaseLostError`, that exception is logged.
+    If the caller is cancelled before the function has started, the function is skipped. Otherwise
+    the cancellation is delayed until the function ends, however long that takes. This also applies
+    to a cancellation by `asyncio.timeout`. The function's result is then discarded. If the function
+    raised an exception other than `LeaseLostError`, that exception is logged.
 
     Args:
-        function: Runs in the event loop's default executor, with a copy of the current context.
+        function: The blocking function. It runs in the event loop's default executor, with a copy
+            of the current context variables.
         args: Positional arguments for the function.
         kwargs: Keyword arguments for the function.
 
@@ -48,7 +51,8 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
     """
     if inspect.iscoroutinefunction(function):
         raise TypeError(f"run_in_thread() takes a blocking function; await {function!r} directly")
-    # Taken by the thread when it starts or by a cancellation, whichever comes first.
+    # The thread acquires this lock just before it calls the function. If the caller is cancelled
+    # first, the caller acquires the lock instead, and the thread skips the function.
     start_guard = threading.Lock()
 
     def call() -> _T:
@@ -56,12 +60,14 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
             raise asyncio.CancelledError
         try:
             return function(*args, **kwargs)
-        except StopIteration as error:  # Before Python 3.12, the future would never complete.
+        except StopIteration as error:
+            # Before Python 3.12, a future cannot hold StopIteration, so it would never complete.
             raise RuntimeError(
                 "The function passed to run_in_thread() raised StopIteration"
             ) from error
 
-    # This must not be a task, because asyncio.run() cancels every task at shutdown.
+    # Use a plain future instead of a task. asyncio.run() cancels every task at shutdown, and a
+    # cancelled task would appear finished while the thread was still running.
     future = asyncio.get_running_loop().run_in_executor(None, contextvars.copy_context().run, call)
     try:
         await asyncio.wait((future,))

@@ -1,6 +1,7 @@
 """FastAPI integration: a dependency that holds a lock, and HTTP responses for lock errors."""
 
-# Do not add `from __future__ import annotations`: FastAPI evaluates inner functions' annotations.
+# Do not add `from __future__ import annotations` to this module. FastAPI evaluates the annotations
+# of the nested dependency function, and they refer to local variables.
 
 import functools
 import inspect
@@ -92,7 +93,7 @@ def install(
         LockError: _LockErrorHandler(500, "The request failed because of an internal lock error."),
     }.items():
         if isinstance(app.exception_handlers.get(error_class, handler), _LockErrorHandler):
-            app.add_exception_handler(error_class, cast(Any, handler))  # Also for WebSockets.
+            app.add_exception_handler(error_class, cast(Any, handler))  # Handles WebSockets too.
 
 
 def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
@@ -105,33 +106,37 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
 ) -> Any:
     """Return a dependency that holds a lock during the request and provides its `Lease`.
 
-    Use it as `lease: Annotated[Lease, Locked("invoice:{invoice_id}")]`. It makes the same server
-    requests as `LockClient.lock`. Within one request, dependencies with equal arguments share one
-    lease.
+    Use it as `lease: Annotated[Lease, Locked("invoice:{invoice_id}")]`. It sends the same commands
+    to the lock server as `LockClient.lock`. If one HTTP request uses several `Locked` dependencies
+    with equal arguments, they share one lease.
 
     During a request, the dependency can raise `LockTimeout`, `ServerUnreachable`, `LeaseLostError`,
-    `NotAllowedError` or `WrongLockTypeError`, which `install` turns into HTTP responses. It raises
-    `RuntimeError` if `install` was not called or the client is closed.
+    `NotAllowedError` or `WrongLockTypeError`. The handlers that `install` adds turn these errors
+    into HTTP responses. The dependency raises `RuntimeError` if `install` was not called or the
+    `LockClient` is closed.
 
-    If the request is cancelled, the dependency immediately releases the lock or leaves the queue.
-    FastAPI does not cancel a request when the HTTP client disconnects, unless the response is being
-    streamed.
+    If the request is cancelled, the dependency immediately releases the lock or stops waiting for
+    it. FastAPI does not cancel a request when the HTTP client disconnects, unless the response is
+    being streamed.
 
     Args:
         name: A template whose fields are path parameters, or a dependency that returns the lock
-            name. Fields are converted to the types that the route declares, so `042` and `42`
-            name the same lock for an `int` parameter.
-        wait_timeout: The maximum wait in seconds, at least 0. It must be finite.
-        scope: With `"function"`, the lock is released before the response is sent, so a lost
-            lease produces an error response. With `"request"`, it is released after a streamed
-            body and any background tasks, and a lost lease aborts the body.
+            name. Path parameters are first converted to the types that the route declares. For an
+            `int` parameter, `042` and `42` therefore refer to the same lock.
+        wait_timeout: The maximum time to wait for the lock in seconds. It must be finite and at
+            least 0.
+        scope: When to release the lock. With `"function"`, the lock is released before the
+            response is sent, so a lost lease produces an error response. With `"request"`, the
+            lock is held until a streaming response and any background tasks have finished. If the
+            lease is lost during streaming, the response is aborted.
         locks: The client to use instead of the one passed to `install`.
-        options: Keyword arguments for `LockClient.lock`. For a `def` endpoint, `on_lost` defaults
-            to `"raise"`, because the endpoint runs in a thread that cannot be cancelled.
+        options: Keyword arguments for `LockClient.lock`. For a synchronous (`def`) endpoint,
+            `on_lost` defaults to `"raise"`, because the endpoint runs in a thread that cannot be
+            cancelled.
 
     Raises:
-        TypeError, ValueError: An argument is invalid. A field that is not a path parameter raises
-            `ValueError` only at the first request, because the route is unknown until then.
+        TypeError, ValueError: An argument is invalid. If a template field is not a path parameter,
+            `ValueError` is not raised until the first request, when the route becomes known.
     """
     if wait_timeout in (None, math.inf):
         raise ValueError("wait_timeout must be finite: a request must not wait indefinitely")
@@ -140,15 +145,16 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
     if locks is not None and not isinstance(locks, LockClient):
         raise TypeError(f"locks must be a LockClient; got {locks!r}")
     options["wait_timeout"] = wait_timeout
-    # Validate the options now rather than during a request. This client never connects. The real
-    # client's TTL is not known yet, so `max_hold` is checked against the smallest possible TTL.
+    # Create a lock on a temporary client, which never connects, so that invalid options are
+    # reported now rather than during a request. The real client's TTL is not known yet. Use the
+    # smallest possible TTL, so that no valid `max_hold` is rejected.
     LockClient.from_url("redis://", ttl=0.01).lock("options are checked here", **options)
     return Depends(_make_lease_dependency(name, locks, tuple(sorted(options.items()))), scope=scope)
 
 
 @dataclass(frozen=True)
 class _LockErrorHandler:
-    """An exception handler that logs the details and keeps lock names out of the response."""
+    """Logs a lock error, and sends a generic response that does not reveal the lock name."""
 
     status: int
     detail: str
@@ -179,7 +185,11 @@ class _LockErrorHandler:
 def _make_lease_dependency(
     name: str | Callable[..., Any], locks: LockClient | None, options: tuple[tuple[str, Any], ...]
 ) -> Callable[..., AsyncIterator[Lease]]:
-    """Build the dependency. It is cached so that FastAPI shares it between equal `Locked` calls."""
+    """Build the dependency function that acquires the lock and yields its lease.
+
+    The result is cached, so `Locked` calls with equal arguments get the same function. FastAPI then
+    runs that function only once per request.
+    """
     name_dependency = PathNameTemplate(name) if isinstance(name, str) else name
     if not callable(name_dependency):
         raise TypeError(f"name must be a template or a dependency; got {name!r}")
@@ -197,7 +207,9 @@ def _make_lease_dependency(
             raise make_validation_error(_connection, [problem]) from error
         lock_options = dict(options)
         if not _is_async(_connection.scope["endpoint"]):
-            # Cancelling the request would close its dependencies while the thread keeps running.
+            # A synchronous endpoint runs in a thread, which cannot be cancelled. Cancelling the
+            # request when the lease is lost would close dependencies that the thread is still
+            # using.
             lock_options.setdefault("on_lost", "raise")
         async with client.lock(_name, **lock_options).acquire() as lease:
             yield lease

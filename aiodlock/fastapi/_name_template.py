@@ -1,6 +1,7 @@
 """Lock name templates that are filled in from a request's path parameters."""
 
-# Do not add `from __future__ import annotations`: FastAPI evaluates the annotations of `__call__`.
+# Do not add `from __future__ import annotations` to this module. FastAPI needs the annotations of
+# `PathNameTemplate.__call__` as real types, not as strings.
 
 import contextlib
 import functools
@@ -31,7 +32,8 @@ class PathNameTemplate:
         )
 
     async def __call__(self, _connection: HTTPConnection) -> str:
-        # The underscore keeps `_connection` from colliding with the name of a path parameter.
+        # The parameter name `_connection` starts with an underscore so that it does not collide
+        # with the name of a path parameter.
         path_params = _connection.path_params
         for name in self._fields:
             if name not in path_params:
@@ -52,7 +54,10 @@ def make_validation_error(connection: HTTPConnection, problems: list[Any]) -> Ex
 
 
 def _make_stub_function(parameters: Iterable[str]) -> Callable[..., None]:
-    """Return a function with these parameters, for `NameTemplate` to validate against."""
+    """Return an empty function whose signature has the given parameter names.
+
+    `NameTemplate` needs a function so that it can check the template's fields against a signature.
+    """
 
     def function() -> None: ...
 
@@ -63,7 +68,10 @@ def _make_stub_function(parameters: Iterable[str]) -> Callable[..., None]:
 
 
 def _parse_path_param(connection: HTTPConnection, name: str) -> object:
-    """Convert a path parameter to its declared type, so that 042 and 42 name the same lock."""
+    """Convert a path parameter to the type that the route declares for it.
+
+    This ensures, for example, that "042" and "42" produce the same lock name for an `int`.
+    """
     try:
         adapter = _get_type_adapter(connection.scope["endpoint"], name)
         return adapter.validate_python(connection.path_params[name])
@@ -81,7 +89,7 @@ def _get_type_adapter(endpoint: Callable[..., Any], name: str) -> TypeAdapter[An
 
 
 def _find_param_types(function: Callable[..., Any], name: str) -> Iterator[Any]:
-    """Yield the types declared for a path parameter by `function`, then by its dependencies."""
+    """Yield the types that `function` and its dependencies declare for the parameter `name`."""
     dependencies = []
     for parameter in get_signature(function).parameters.values():
         hint = _resolve_annotation(parameter.annotation, function)
@@ -109,7 +117,10 @@ def _find_param_types(function: Callable[..., Any], name: str) -> Iterator[Any]:
 
 
 def _resolve_annotation(hint: Any, function: Callable[..., Any]) -> Any:
-    """Evaluate an annotation. Like FastAPI, tolerate names imported only for type checking."""
+    """Return the type that an annotation refers to.
+
+    Like FastAPI, ignore a name that is undefined because it is imported only for type checking.
+    """
     if isinstance(hint, str):
         with contextlib.suppress(NameError):
             hint = eval(hint, getattr(inspect.unwrap(function), "__globals__", {}))

@@ -1,8 +1,11 @@
 """Fences that make SQL or Redis storage reject writes from a holder whose lease has expired.
 
-Before its first read, a holder *claims* the fence by storing its fencing token under the lock's
-name. The claim is rejected unless the token is greater than the stored one. Each later operation
-checks that the holder's token is still the stored one. This module imports no SQL driver.
+A fence is a record in your storage that contains the newest fencing token for a lock. Before a
+holder reads any data, it claims the fence by storing its own token there. The claim is rejected
+unless that token is greater than the stored one. Each later operation checks that the fence still
+contains the holder's token.
+
+Importing this module does not import any SQL driver.
 """
 
 from ._grant import Grant, StaleFenceError

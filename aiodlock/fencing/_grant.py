@@ -9,11 +9,11 @@ from aiodlock import LockError
 from aiodlock._core.validation import has_memory_address
 
 _MAX_NAME_BYTES: Final = 512
-_MAX_FENCING_TOKEN: Final = 2**63 - 1  # The maximum of a BIGINT.
+_MAX_FENCING_TOKEN: Final = 2**63 - 1  # The largest value of a SQL BIGINT.
 
 
 class SupportsFencing(Protocol):
-    """A lock name with a fencing token: a `Lease`, a `Term` or a `Grant`."""
+    """Any object that has a lock name and a fencing token, such as a `Lease`, `Term` or `Grant`."""
 
     @property
     def name(self) -> str: ...
@@ -45,13 +45,14 @@ class Grant:
 
 
 class StaleFenceError(LockError):
-    """The storage rejected an operation because of its fencing token.
+    """A fence rejected an operation because the caller's fencing token is not valid for it.
 
     Attributes:
         fencing_token: The token that was rejected.
-        stored_token: The token in the storage. If it is greater, a newer holder has claimed the
-            fence. If it is equal, this lease has already committed a claim. If it is smaller or
-            None, this lease never claimed the fence, or its claim was rolled back.
+        stored_token: The token that the fence contains, or None if the fence was never claimed.
+            If it is greater than `fencing_token`, a newer holder has claimed the fence. If the two
+            are equal, this lease has already claimed the fence and cannot claim it again. If it is
+            smaller or None, this lease never claimed the fence, or its claim was rolled back.
     """
 
     def __init__(self, *, name: str, fencing_token: int, stored_token: int | None) -> None:
@@ -80,7 +81,7 @@ def validate_name(name: str, parameter: str = "name") -> str:
 
 
 def _validate_fencing_token(token: int) -> None:
-    if type(token) is not int:  # Rejects bool too.
+    if type(token) is not int:  # isinstance() would also accept a bool.
         raise TypeError(f"fencing_token must be an int; got {token!r}")
     if not 1 <= token <= _MAX_FENCING_TOKEN:
         raise ValueError(f"fencing_token must be from 1 to 2**63 - 1; got {token!r}")

@@ -17,24 +17,28 @@ from ._grant import Grant, StaleFenceError, SupportsFencing, to_grant, validate_
 
 _MAX_PREFIX_BYTES: Final = 128
 _MIN_TTL_S: Final = 0.01
-_MAX_TTL_S: Final = 1e12  # Keeps the expiry time in milliseconds exact.
-_MAX_COMMAND_ARGS: Final = 1000  # Per command. Lua's unpack() fails at about 8000.
+_MAX_TTL_S: Final = 1e12  # A larger expiry time in milliseconds could lose precision.
+_MAX_COMMAND_ARGS: Final = 1000  # Lua's unpack() fails at about 8000 arguments.
 _ESCAPES: Final = str.maketrans({"{": "%7B", "}": "%7D", "%": "%25"})
 
 CommandArg = str | bytes | int | float
 
 
 class RedisFence:
-    """A fence for data in Redis or Valkey, stored on the same server as the data.
+    """Protects data in Redis or Valkey against writes from a former lock holder.
 
-    The fence for the lock `invoice:42` is the key `aiodlock-fence:{invoice:42}`. On a cluster, the
-    protected keys need the same hash tag, as in `{invoice:42}:paid`. The key has no TTL, because an
-    expired fence would accept stale holders. Delete it together with the data.
+    The fence is a key on the same server as the data, and stores the newest fencing token. For the
+    lock `invoice:42`, the key is `aiodlock-fence:{invoice:42}`. On Redis Cluster, the protected
+    keys must have the same hash tag as the fence, as in `{invoice:42}:paid`.
+
+    The fence's key has no TTL, because a former holder could claim the fence again once the key had
+    expired. Delete the key when you delete the data.
 
     Args:
         redis: A `redis.asyncio.Redis` or `RedisCluster`, which you are responsible for closing. It
             can use a different server than the locks. `protocol=3` requires redis-py 6.2 or newer.
-        prefix: The key prefix: at most 128 bytes in UTF-8, without `{` or `}`.
+        prefix: The key prefix. It must be at most 128 bytes in UTF-8, and must not contain `{`
+            or `}`.
 
     Raises:
         TypeError, ValueError: An argument is invalid.
@@ -63,10 +67,11 @@ class RedisFence:
         return f"{self._prefix}{{{name.translate(_ESCAPES)}}}"
 
     async def claim(self, lease: SupportsFencing) -> None:
-        """Claim the fence with the lease's fencing token. Call this before the first read.
+        """Store the lease's fencing token in the fence. Call this before you read the data.
 
-        Makes one script call, which is safe to retry after a lost reply. Each lease can claim only
-        once: a second call is rejected, with the lease's own token as `stored_token`.
+        Makes one script call, which redis-py can safely resend after a lost reply. However, you can
+        call `claim` only once per lease. A second call raises `StaleFenceError`, whose
+        `stored_token` is the lease's own token.
 
         If the call is cancelled, the server may still store the claim. In that case only a newer
         lease can claim the fence.
@@ -75,13 +80,13 @@ class RedisFence:
             lease: A `Lease`, a `Term` or a `Grant`.
 
         Raises:
-            StaleFenceError: The stored token is equal or greater.
+            StaleFenceError: The stored token is greater than or equal to the lease's token.
             TypeError, ValueError: `lease` is invalid.
             redis.RedisError: The server did not respond, or returned an error.
 
         References:
             Martin Kleppmann, "How to do distributed locking" (2016), describes fencing tokens.
-            Claiming before the first read is this library's addition.
+            aiodlock adds the step of storing the token before the first read.
         """
         grant = to_grant(lease)
         stored = await self._run_script(
@@ -91,25 +96,27 @@ class RedisFence:
             raise _make_stale_error(grant, stored)
 
     async def write(self, lease: SupportsFencing, *commands: Sequence[CommandArg]) -> list[Any]:
-        """Atomically check that the lease's token is still the stored one, and run `commands`.
+        """Run `commands` only if the fence still contains the lease's fencing token.
 
-        Makes one script call. A separate check would not protect the writes, even in a pipeline or
-        `MULTI` block, because an error there does not stop the other commands.
+        The check and the commands run atomically in one script call. Checking the token with a
+        separate command would not be enough, even in a pipeline or `MULTI` block, because Redis
+        runs the remaining commands even if the check fails.
 
-        If a command fails, the remaining commands are skipped and earlier ones are not rolled back.
-        If the call is cancelled, the server may still run the commands. redis-py may resend the
-        call after a lost reply, so use idempotent commands or a client without retries.
+        If one of `commands` fails, the later ones are skipped and the earlier ones are not rolled
+        back. If the call is cancelled, the server may still run the commands. redis-py may resend
+        the call after a lost reply, so use idempotent commands or a client without retries.
 
         Args:
             lease: The lease that claimed the fence.
-            commands: Lists or tuples of at most 1000 elements each, such as
-                `("HSET", key, "paid", 1)`. With no commands, only the token is checked.
+            commands: The Redis commands, such as `("HSET", key, "paid", 1)`. Each command is a list
+                or tuple of at most 1000 elements. If you pass none, only the token is checked.
 
         Returns:
-            The reply to each command, in the form that a Lua script receives it.
+            The reply to each command. These are the raw replies that the Lua script received, so
+            redis-py's usual conversions for each command are not applied.
 
         Raises:
-            StaleFenceError: A different token is stored, or none. No command was run.
+            StaleFenceError: The fence does not contain the lease's token. No command was run.
             TypeError, ValueError: An argument is invalid.
             redis.RedisError: The server did not respond, or rejected a command.
         """
@@ -122,16 +129,17 @@ class RedisFence:
     def queue(
         self, pipeline: Pipeline, lease: SupportsFencing, *commands: Sequence[CommandArg]
     ) -> None:
-        """Add a fenced `write` to a pipeline, as a single command. Does not contact the server.
+        """Add the equivalent of a `write` call to a pipeline. Does not contact the server.
 
-        Only the commands given here are protected. The rest of the pipeline runs even if this write
-        is rejected. Pass the corresponding result of `execute()` to `replies`.
+        The fence protects only the commands that you pass here. The rest of the pipeline runs even
+        if the fence rejects them. This method adds one entry to the list that `pipeline.execute()`
+        returns. Pass that entry to `replies` to find out whether the write succeeded.
 
         Args:
             pipeline: A pipeline of a `redis.asyncio.Redis`, with or without a transaction. Cluster
                 clients do not allow scripts in pipelines.
             lease: The lease that claimed the fence.
-            commands: The same as for `write`.
+            commands: The Redis commands, in the same form as for `write`.
 
         Raises:
             TypeError, ValueError: An argument is invalid.
@@ -143,14 +151,15 @@ class RedisFence:
         pipeline.eval(_WRITE_SCRIPT, 1, self.key(grant.name), *arguments)
 
     def replies(self, lease: SupportsFencing, reply: list[Any] | Exception) -> list[Any]:
-        """Return the replies to the commands of a write that was added with `queue`.
+        """Check the result of a write that was added with `queue`, and return its replies.
 
         Args:
             lease: The lease that was passed to `queue`.
-            reply: The write's entry in the result of `pipeline.execute()`.
+            reply: The entry for that write in the list that `pipeline.execute()` returned.
 
         Raises:
-            StaleFenceError: A different token is stored, or none. No command of the write was run.
+            StaleFenceError: The fence did not contain the lease's token, so none of the commands
+                passed to `queue` were run.
             redis.RedisError: `reply` is an error, as returned by `execute(raise_on_error=False)`.
         """
         if isinstance(reply, Exception):
@@ -163,16 +172,17 @@ class RedisFence:
     async def claim_once(self, name: str, *, ttl: float | None = None) -> bool:
         """Claim an idempotency key, such as a task ID, so that the task runs at most once.
 
-        Does not require a lock. The claim is stored in the key `aiodlock-fence:once:{name}`. Makes
-        one script call, which is safe to retry after a lost reply.
+        You do not need to hold a lock. The claim is stored in the key `aiodlock-fence:once:{name}`.
+        Makes one script call, which redis-py can safely resend after a lost reply.
 
-        If the process crashes after claiming, the task stays claimed although it was not done. If
-        the call is cancelled, the server may still store the claim.
+        If the process crashes between claiming the key and finishing the task, the key stays
+        claimed and the task is not run again. If the call is cancelled, the server may still store
+        the claim.
 
         Args:
             name: The idempotency key, 1 to 512 bytes in UTF-8.
-            ttl: Seconds until the claim expires, at least 0.01. It must exceed the time during
-                which the task can be redelivered. By default, the claim never expires.
+            ttl: Seconds until the claim expires, at least 0.01. It must be longer than the period
+                in which your queue can deliver the task again. By default, the claim never expires.
 
         Returns:
             True for the first claim, and False for every later one.
@@ -187,7 +197,8 @@ class RedisFence:
         )
 
     async def _run_script(self, script: str, key: str, *arguments: CommandArg) -> Any:
-        # The scripts are short, so use EVAL and avoid having to handle NOSCRIPT.
+        # The scripts are short, so send their text with EVAL. EVALSHA would need a fallback for a
+        # server that has not cached the script.
         with wrap_as_redis_error():
             if uses_sentinel(self._redis):
                 return await execute_on_primary(self._redis, "EVAL", script, 1, key, *arguments)

@@ -9,7 +9,8 @@ from aiodlock._backends.sql_adapters import Row, SqlAdapter, create_sql_adapter
 
 from ._grant import Grant, StaleFenceError, SupportsFencing, to_grant, validate_name
 
-# Leave room for the suffix "_once" within PostgreSQL's limit of 63 bytes per identifier.
+# PostgreSQL allows 63 bytes per identifier. Limit the table name to 58, because the name of the
+# second table adds the suffix "_once".
 _TABLE_NAME_PATTERN: Final = re.compile(
     r"(?:[A-Za-z_][A-Za-z0-9_]{0,62}\.)?[A-Za-z_][A-Za-z0-9_]{0,57}"
 )
@@ -43,23 +44,24 @@ _CLAIM_ONCE_SQL: Final = (
 
 
 class SqlFence:
-    """A fence for data in PostgreSQL or SQLite (3.35 or newer), stored in a separate table.
+    """Protects data in PostgreSQL or SQLite against writes from a former lock holder.
 
-    The methods accept any of these as `connection`:
+    The fence is a row in a separate table, and stores the newest fencing token for a lock. SQLite
+    must be version 3.35 or newer. The methods accept any of these as `connection`:
 
     - A SQLAlchemy `AsyncSession` or `AsyncConnection` that uses asyncpg, psycopg or aiosqlite.
     - An asyncpg connection, including one from a pool.
     - A psycopg `AsyncConnection`.
     - An aiosqlite or sqlite3 connection. Calls to sqlite3 block the event loop.
 
-    Statements run in the connection's open transaction, or in one that the driver begins
-    implicitly. You are responsible for committing it. Cancelling a method is the same as cancelling
-    any other statement on the connection, so roll back afterwards.
+    Statements run in the connection's open transaction, or in a transaction that the driver begins
+    implicitly. You are responsible for committing the transaction. If a method is cancelled, roll
+    back the transaction, as you would after any other cancelled statement.
 
     Args:
-        table: The name of the table, as `table` or `schema.table`. The table name can have at most
-            58 letters, digits and underscores. Include the schema unless all connections have the
-            same `search_path`. `claim_once` uses a second table with the suffix `_once`.
+        table: The name of the table, as `table` or `schema.table`. The table name must consist of
+            at most 58 letters, digits and underscores. Include the schema unless all connections
+            have the same `search_path`. `claim_once` uses a second table with the suffix `_once`.
 
     Raises:
         TypeError, ValueError: `table` is invalid.
@@ -80,7 +82,7 @@ class SqlFence:
 
     @property
     def ddl(self) -> str:
-        """The two `CREATE TABLE IF NOT EXISTS` statements, for use in your migrations."""
+        """The SQL that creates the fence's two tables if they are missing. Use it in migrations."""
         return _CREATE_TABLES_SQL.format(**self._tables)
 
     async def create_tables(self, connection: object) -> None:
@@ -96,8 +98,9 @@ class SqlFence:
         adapter = await create_sql_adapter(connection)
         statements = filter(str.strip, self.ddl.split(";"))
         for table, statement in zip(self._tables.values(), statements, strict=True):
-            # IF NOT EXISTS only checks the first schema of PostgreSQL's search path. A new table
-            # there would hide the claims in a later schema.
+            # On PostgreSQL, look for the table in the whole search path first. IF NOT EXISTS checks
+            # only the first schema, so it could create an empty table there that hides the existing
+            # table in a later schema.
             is_postgres = "?" not in adapter.placeholders
             if is_postgres and await adapter.fetch_one(
                 _TABLE_EXISTS_SQL.format(*adapter.placeholders), (table,)
@@ -106,14 +109,15 @@ class SqlFence:
             await adapter.fetch_one(statement, ())
 
     async def claim(self, connection: object, lease: SupportsFencing) -> None:
-        """Claim the fence with the lease's fencing token. Call this before the first read.
+        """Store the lease's fencing token in the fence. Call this before you read the data.
 
-        Runs one statement, or two if the claim is rejected. Waits for any open transaction that has
-        claimed or checked the same name. A rollback undoes the claim. If the call is cancelled,
-        roll back the transaction.
+        Runs one statement, or two if the claim is rejected. If another open transaction has claimed
+        or checked the fence for the same lock, this method waits for that transaction to end. A
+        rollback undoes the claim. If the call is cancelled, roll back the transaction.
 
-        Each lease can claim only once. If the response to a commit was lost, claim again: a
-        rejection with the lease's own token as `stored_token` means that the commit succeeded.
+        Each lease can claim the fence only once. You can use this to find out whether a commit
+        succeeded when its response was lost. Call `claim` again: if it raises `StaleFenceError` and
+        `stored_token` is the lease's own token, the commit succeeded.
 
         Args:
             connection: A connection in a transaction. It must not be inside a savepoint that could
@@ -121,8 +125,9 @@ class SqlFence:
             lease: A `Lease`, a `Term` or a `Grant`.
 
         Raises:
-            StaleFenceError: The stored token is equal or greater. Let the error propagate out of
-                the transaction block, so that the transaction is rolled back.
+            StaleFenceError: The stored token is greater than or equal to the lease's token. Let the
+                error propagate out of the transaction block, so that the transaction is rolled
+                back.
             RuntimeError: The connection is in autocommit mode.
             TypeError, ValueError: An argument is invalid.
             Exception: Errors from the database driver propagate. Under `REPEATABLE READ` or
@@ -131,25 +136,27 @@ class SqlFence:
 
         References:
             Martin Kleppmann, "How to do distributed locking" (2016), describes fencing tokens.
-            Claiming before the first read is this library's addition.
+            aiodlock adds the step of storing the token before the first read.
         """
         grant = to_grant(lease)
         await self._execute_fenced(connection, _CLAIM_SQL, grant)
 
     async def check(self, connection: object, lease: SupportsFencing) -> None:
-        """Check the lease's claim, and block newer claims until the transaction ends.
+        """Check that the fence still has the lease's token, and lock it for this transaction.
 
-        Call this before the first read of every transaction after the one that called `claim`. Runs
-        one statement, or two if the check fails. The check locks the fence's row, so transactions
-        of the same lease also run one at a time. If the call is cancelled, roll back the
-        transaction.
+        If you run several transactions under one lease, call `claim` in the first transaction and
+        `check` in each later one, before you read any data. Runs one statement, or two if the check
+        fails. If the call is cancelled, roll back the transaction.
+
+        The check locks the fence's row until the transaction ends. Claims by newer holders wait for
+        that row, and so do other transactions that use the same lease.
 
         Args:
             connection: A connection in a transaction.
             lease: The lease that claimed the fence.
 
         Raises:
-            StaleFenceError: A different token is stored, or none.
+            StaleFenceError: The fence does not contain the lease's token.
             RuntimeError, TypeError, ValueError, Exception: The same as for `claim`.
         """
         grant = to_grant(lease)

@@ -1,4 +1,7 @@
-"""Acquire and release requests that do not leak the lock on cancellation or a lost reply."""
+"""Acquire and release requests for the redis-py drop-in lock.
+
+They ensure that a cancellation or a lost reply does not leave the lock held by accident.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +21,9 @@ from ._scripts import CONNECTION_ERRORS, LuaScript, RedisClient, RedisKey, load_
 
 T = TypeVar("T")
 
-# The TTL of the temporary claim in a two-step acquisition.
+# The TTL of the temporary value that reserves the key when acquiring takes two requests.
 CLAIM_TTL_MS: Final = 10_000
-# How long after the deadline the response to the last attempt may arrive.
+# The extra time after `blocking_timeout` to wait for the response to the last attempt.
 LAST_RESPONSE_TIMEOUT_S: Final = 0.1
 _CLAIM_SCRIPT: Final = load_script("claim")
 _SETTLE_SCRIPT: Final = load_script("settle")
@@ -30,12 +33,15 @@ _background_tasks: Final = BackgroundTasks()
 
 
 class RedisPyAcquisition:
-    """One call to `acquire`, from the first request until it succeeds or is rolled back.
+    """Tracks one call to `Lock.acquire` until it succeeds or is rolled back.
 
-    A generated token is unique, so a retried request can recognize its own lock, and one request is
-    enough. Two cases need more care. A user-supplied token may also be in use by another client,
-    and a lock without a TTL must not be acquired by an abandoned request. In these cases, a first
-    request claims the key for 10 s with a unique token, and a second stores the real token and TTL.
+    Usually one request is enough. It stores a unique generated token, so a retry can tell whether
+    an earlier attempt already acquired the lock.
+
+    Two cases need a second request. If the user supplies the token, another client may be using the
+    same token. If the lock has no TTL, a request that arrives after the caller has given up would
+    hold the lock forever. In both cases, the first request stores a unique temporary value, called
+    the claim, for 10 s. The second request replaces the claim with the real token and TTL.
 
     Args:
         token: The user's token, or None to generate one.
@@ -61,11 +67,11 @@ class RedisPyAcquisition:
     async def attempt(self, *, response_deadline: float = math.inf) -> float | None:
         """Make one attempt to acquire the lock.
 
-        If the call is cancelled, the attempt is rolled back. The cancellation is delayed by at most
-        1 s, after which the rollback continues in the background.
+        If the call is cancelled, the attempt is rolled back. The cancellation waits at most 1 s for
+        the rollback. If the rollback takes longer, it continues in the background.
 
         Args:
-            response_deadline: The loop time by which the server must respond.
+            response_deadline: The time on the event loop's clock by which the server must respond.
 
         Returns:
             None if the lock was acquired. Otherwise the holder's remaining TTL in seconds, which is
@@ -73,7 +79,8 @@ class RedisPyAcquisition:
 
         Raises:
             redis.TimeoutError: There was no response by `response_deadline`.
-            redis.RedisError, OSError: The request failed. Raised after a rollback of at most 1 s.
+            redis.RedisError, OSError: The request failed. Before raising the error, this method
+                waits at most 1 s for the attempt to be rolled back.
         """
         request, name = _start_request(self._claim_lock(), "acquire"), decode_key(self._key)
         try:
@@ -87,7 +94,8 @@ class RedisPyAcquisition:
                 f"Timed out acquiring lock {name!r}: no response from Redis within blocking_timeout"
             )
         error = request.exception()
-        # An error reply to the claim means that nothing was stored, so it needs no rollback.
+        # Roll back only if the key may have been written. If Redis answered the first request with
+        # an error, it stored nothing.
         if error is not None and (isinstance(error, CONNECTION_ERRORS) or self._claim_deadline):
             cancelled = await _background_tasks.run_shielded(
                 self._roll_back(request), "rolling back", name
@@ -118,19 +126,25 @@ class RedisPyAcquisition:
         reply = await run_script(
             self._client, _SETTLE_SCRIPT, self._key, self._claim_token, self.token, ttl_ms
         )
-        # Before the claim expires, no other client can have stored the same token.
+        # A reply of 2 means that the key already contains the token. If the claim has not expired
+        # yet, only an earlier attempt of this request can have stored it, so the lock is acquired.
         if reply.value == 1 or (reply.value == 2 and clock.now() < claim_deadline):
             return None
         return 0.0
 
     async def _roll_back(self, request: asyncio.Task[float | None]) -> None:
-        """Undo `request`. Wait for it first, so that no retry can arrive after the release."""
+        """Release the lock if `request` may have acquired it.
+
+        Wait for `request` to finish first. Otherwise one of its retries could acquire the lock
+        again after the release.
+        """
         await asyncio.wait((request,))
         has_response = not request.cancelled() and request.exception() is None
         if has_response and request.result() is not None:
             return  # Another client holds the lock.
         await run_script(self._client, _RELEASE_SCRIPT, self._key, self._claim_token)
-        # After the claim expires, the user's token may belong to another client's lock.
+        # The second request may have stored the user's token. Remove it only if the claim has not
+        # expired yet. After that, another client may have acquired the lock with the same token.
         if self._has_custom_token and clock.now() < self._claim_deadline:
             await run_script(self._client, _RELEASE_SCRIPT, self._key, self.token)
 
@@ -141,13 +155,13 @@ def decode_key(key: RedisKey) -> str:
 
 
 def _make_claim_token(token: bytes | None) -> bytes:
-    """Return a unique token, prefixed with the user's token to show whose claim it is."""
+    """Return a unique token. If the user gave a token, it is added as a prefix for debugging."""
     unique = uuid.uuid4().hex.encode()
     return unique if token is None else token + b":claim:" + unique
 
 
 async def release_lock(client: RedisClient, key: RedisKey, token: str | bytes) -> bool:
-    """Delete the key if it holds `token`. Return whether it did.
+    """Delete the key if it contains `token`, and return whether the key was deleted.
 
     If the call is cancelled, the release continues, and the cancellation is delayed by at most 1 s.
     """
@@ -160,15 +174,17 @@ async def release_lock(client: RedisClient, key: RedisKey, token: str | bytes) -
         )
         raise
     reply = request.result()
-    # After a lost reply, assume that the earlier attempt deleted the key.
+    # If the request was resent after a lost reply, the retry finds nothing to delete. Assume that
+    # the first attempt deleted the key, and report success.
     return bool(reply.value) or reply.was_retried
 
 
 def _start_request(request: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
-    """Run a request in its own task, so that cancellation never reaches redis-py.
+    """Run a request in its own task, so that cancelling the caller does not cancel redis-py.
 
-    When cancelled, redis-py closes the connection, and the request could still reach the server
-    after its rollback. On Python 3.11, redis-py can also swallow the cancellation.
+    If redis-py is cancelled, it closes the connection. The request could still reach the server
+    later, even after the request that was meant to undo it. On Python 3.11, redis-py can also
+    swallow the cancellation.
     """
     return asyncio.get_running_loop().create_task(request, name=f"aiodlock.redispy {name}")
 

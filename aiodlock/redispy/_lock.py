@@ -1,4 +1,4 @@
-"""A subclass of redis-py's lock that is safe under cancellation and lost replies."""
+"""A subclass of redis-py's lock that handles task cancellation and lost replies safely."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ _REACQUIRE_SCRIPT: Final = LuaScript(RedisPyLock.LUA_REACQUIRE_SCRIPT)
 
 WaitQueues = dict[str | bytes, LocalWaitQueue]
 
-# Keyed by event loop, because an abandoned loop may leave waiters that will never wake up.
+# The queues of waiting tasks, by event loop and client. Each loop needs its own queues, because
+# waiters left behind by an abandoned loop would block a shared queue forever.
 _wait_queues: Final[
     weakref.WeakKeyDictionary[
         asyncio.AbstractEventLoop, weakref.WeakKeyDictionary[RedisClient, WaitQueues]
@@ -42,19 +43,22 @@ _warned_clients: Final[weakref.WeakSet[RedisClient]] = weakref.WeakSet()
 class Lock(RedisPyLock):
     """A drop-in replacement for `redis.asyncio.lock.Lock`.
 
-    It has the same key format, methods and errors. A lock held through one class blocks the other,
-    so you can mix them during a migration. The redis-py migration guide lists the differences.
+    This class has the same key format, methods and errors as redis-py's lock. The two classes
+    exclude each other, so you can use both during a migration. aiodlock's guide to migrating from
+    redis-py lists the differences.
 
     Args:
         redis: A `redis.asyncio.Redis` or `RedisCluster`, which you are responsible for closing.
         name: The Redis key.
         timeout: The lock's TTL in seconds. With None or 0, the lock never expires, even if its
-            holder crashes, and a warning is logged once per client.
-        sleep: Seconds between attempts while the lock is held. Jitter shortens this by up to 10%,
-            and the next attempt comes sooner if the holder's TTL ends first.
+            holder crashes. A warning about this is logged once per client.
+        sleep: Seconds between attempts while someone else holds the lock. Each delay is randomly
+            shortened by up to 10%. If the holder's TTL ends during a delay, the next attempt is
+            made at that time.
         blocking: Whether `acquire` waits for the lock by default.
         blocking_timeout: The maximum wait in seconds, or None to wait indefinitely.
-        thread_local: If True, each task has its own token. If False, all tasks share one.
+        thread_local: If True, the lock object stores a separate token for each task. If False, all
+            tasks share one token.
         raise_on_release_error: Whether leaving `async with` raises an error if the lock was lost.
 
     Raises:
@@ -90,7 +94,7 @@ class Lock(RedisPyLock):
             blocking_timeout=blocking_timeout,
             thread_local=thread_local,
         )
-        self.raise_on_release_error = raise_on_release_error  # Not an argument in redis-py 5.
+        self.raise_on_release_error = raise_on_release_error  # redis-py 5 lacks this option.
         self.local = TaskLocalTokens() if thread_local else SharedToken()
 
     async def __aenter__(self) -> Self:
@@ -105,7 +109,11 @@ class Lock(RedisPyLock):
         exc_value: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Release the lock. A `LockError` from the release never replaces a cancellation."""
+        """Release the lock.
+
+        If the block was cancelled and the release raises `LockError`, the cancellation propagates
+        instead of that error.
+        """
         try:
             await self.release()
         except LockError as error:
@@ -129,11 +137,11 @@ class Lock(RedisPyLock):
         """Acquire the lock. Tasks that use the same client wait in first-come, first-served order.
 
         Acquiring a free lock takes one script call, or two if the lock has no `timeout` or you pass
-        a `token`. While the lock is held, the waiting tasks of a client share one call every
-        `sleep` seconds.
+        a `token`. While someone else holds the lock, the client polls once every `sleep` seconds,
+        however many of its tasks are waiting.
 
-        If the call is cancelled, the attempt is rolled back. The cancellation is delayed by at most
-        1 s, after which the rollback continues in the background.
+        If the call is cancelled, the attempt is rolled back. The cancellation waits at most 1 s for
+        the rollback. If the rollback takes longer, it continues in the background.
 
         Args:
             blocking: If False, make a single attempt. Defaults to the lock's setting.
@@ -151,7 +159,8 @@ class Lock(RedisPyLock):
             The single-instance algorithm in "Distributed Locks with Redis", in the Redis
             documentation.
         """
-        # Get the task here, because `asyncio.wait_for` may run the coroutine in a different task.
+        # The token must be stored for the calling task. Identify that task before the coroutine
+        # starts, because `asyncio.wait_for` may run the coroutine in a different task.
         owner = get_current_task_or_none()
         return self._acquire(owner, blocking, blocking_timeout, token, sleep)
 
@@ -173,8 +182,8 @@ class Lock(RedisPyLock):
     def release(self) -> Coroutine[Any, Any, None]:
         """Release the lock that the calling task holds. Makes one script call.
 
-        If the call is cancelled, the lock is still released. The cancellation is delayed by at most
-        1 s, after which the release continues in the background.
+        If the call is cancelled, the lock is still released. The cancellation waits at most 1 s for
+        the release. If the release takes longer, it continues in the background.
 
         Raises:
             redis.LockError: The lock was not acquired, or was already released.
@@ -196,23 +205,23 @@ class Lock(RedisPyLock):
     ) -> Coroutine[Any, Any, Literal[True]]:
         """Add time to the lock's TTL. Makes one script call.
 
-        If the call is cancelled, the server may still apply the extension. After a lost reply, the
-        extension may be applied twice.
+        If the call is cancelled, the server may still apply the extension. If the reply is lost,
+        the request is resent, so the time may be added twice.
 
         Args:
             additional_time: The time to add, in seconds.
             replace_ttl: If True, set the TTL to `additional_time` instead of adding to it.
 
         Raises:
-            redis.LockError: The lock is not acquired or has no `timeout`. Raised by the call
-                itself, before the result is awaited.
+            redis.LockError: The lock is not acquired or has no `timeout`. This error is raised as
+                soon as you call `extend`, before you await the result.
             redis.LockNotOwnedError: The lock was lost.
             redis.RedisError, OSError: The server did not respond, or returned an error.
         """
         return self._extend(self._require_token("extend"), additional_time, replace_ttl)
 
     async def do_extend(self, additional_time: float, replace_ttl: bool) -> Literal[True]:
-        """Extend the lock without first checking locally for a token and a `timeout`.
+        """Like `extend`, but skip the local checks that the lock is acquired and has a `timeout`.
 
         Makes one script call. Server errors and cancellation are the same as for `extend`.
         """
@@ -227,7 +236,7 @@ class Lock(RedisPyLock):
         return self._reacquire(self._require_token("reacquire"))
 
     async def do_reacquire(self) -> Literal[True]:
-        """Reset the TTL without first checking locally for a token and a `timeout`.
+        """Like `reacquire`, but skip the local checks that the lock is held and has a `timeout`.
 
         Makes one script call. Server errors and cancellation are the same as for `reacquire`.
         """
@@ -330,7 +339,8 @@ class Lock(RedisPyLock):
         return error_class(message, lock_name=self.name)  # type: ignore[arg-type]
 
     def _encode(self, value: str | bytes | memoryview) -> bytes:
-        # A cluster client has its own encoder instead of a single connection pool.
+        # A cluster client provides get_encoder() itself. Other clients provide it through their
+        # connection pool.
         redis = self.redis
         encoder_source = redis if isinstance(redis, RedisCluster) else redis.connection_pool
         encoded = encoder_source.get_encoder().encode(value)

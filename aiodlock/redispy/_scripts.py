@@ -1,4 +1,4 @@
-"""Script calls through the user's redis-py client that keep track of retries."""
+"""Runs Lua scripts through the user's redis-py client, and reports whether they were resent."""
 
 from __future__ import annotations
 
@@ -61,10 +61,11 @@ class ScriptReply(NamedTuple):
 async def run_script(
     client: RedisClient, script: LuaScript, key: RedisKey, *arguments: CommandArg
 ) -> ScriptReply:
-    """Run `script`, retrying connection errors by the client's policy, but at least once.
+    """Run `script`, and retry it after a connection error.
 
-    redis-py's own retries are invisible to the caller. Retrying here instead lets the caller
-    distinguish a lock that it released in an earlier attempt from one that it had already lost.
+    The retries follow the client's retry policy, except that there is always at least one. They are
+    made here because redis-py does not report its own retries. The caller needs to know about them:
+    if a retried release finds no lock, the first attempt may have released it.
 
     Raises:
         redis.RedisError, OSError: The same as for redis-py's own commands.
@@ -83,7 +84,7 @@ async def run_script(
 
 
 async def _ignore_error(_: Exception) -> None:
-    """Do nothing, because redis-py already closes a failed connection."""
+    """Ignore a failed attempt. No cleanup is needed, because redis-py closes the connection."""
 
 
 class _ScriptRequest:
@@ -110,7 +111,8 @@ class _ScriptRequest:
                 return await self._send("EVALSHA", self._script.digest)
             except NoScriptError:
                 self.send_count -= 1  # The script did not run.
-                # Unlike SCRIPT LOAD, EVAL needs no additional permission.
+                # Send the script's text with EVAL. Loading it with SCRIPT LOAD would require an
+                # additional ACL permission.
                 return await self._send("EVAL", self._script.text)
 
     async def _send(self, command: str, script_or_digest: str) -> Any:
@@ -143,13 +145,14 @@ class _ScriptRequest:
     async def _send_to_cluster(self, cluster: RedisCluster, args: tuple[CommandArg, ...]) -> Any:
         await cluster.initialize()
         self.send_count += 1
-        # Only the first attempt goes directly to the node. Retries go through redis-py's routing,
-        # which refreshes the slot map.
+        # Send the first attempt directly to the node that owns the key, so that redis-py does not
+        # retry it unnoticed. Send later attempts through the cluster client, which refreshes its
+        # map of slots to nodes.
         if self.attempt_count == 1:
             try:
                 node = cluster.get_node_from_key(self._key)  # type: ignore[arg-type]
                 assert node is not None
                 return await node.execute_command(*args)
             except _CLUSTER_ROUTING_ERRORS:
-                pass  # The script has not run.
+                pass  # The script did not run, so it is safe to send it again below.
         return await cluster.execute_command(*args)

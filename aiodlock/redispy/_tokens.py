@@ -13,10 +13,10 @@ OwnerTask = asyncio.Task[Any] | None
 
 
 class TaskLocalTokens(SimpleNamespace):
-    """The value of `lock.local` that stores a separate token for each live task.
+    """Stores a separate lock token for each task. Used as `lock.local` by default.
 
-    A task that has never acquired through this object sees the most recent token. As in redis-py,
-    one task can therefore acquire the lock and another can release it.
+    A task that has never tried to acquire this lock object gets the token that was stored most
+    recently. This lets one task acquire the lock and another task release it, as in redis-py.
     """
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class TaskLocalTokens(SimpleNamespace):
 
     @token.setter
     def token(self, token: bytes | None) -> None:
-        """Set the current task's token, for example to one received from another process."""
+        """Set the current task's token, for example to a token received from another process."""
         if token is not None:
             self.on_acquired(get_current_task_or_none(), token)
         elif (old := self.token) is not None:
@@ -49,12 +49,16 @@ class TaskLocalTokens(SimpleNamespace):
             self._token_by_task[owner] = token
 
     def on_not_acquired(self, owner: OwnerTask) -> None:
-        """Record a failed attempt, so that `owner` no longer sees the tokens of other tasks."""
+        """Record that the task `owner` failed to acquire the lock.
+
+        From now on, that task does not fall back to another task's token, so it cannot release that
+        task's lock by mistake.
+        """
         if owner is not None:
             self._token_by_task.setdefault(owner, None)
 
     def discard(self, token: bytes) -> None:
-        """Forget a token that no longer holds the lock."""
+        """Forget a token after its lock has been released or lost."""
         for task, task_token in list(self._token_by_task.items()):
             if task_token == token:
                 self._token_by_task[task] = None
@@ -63,7 +67,7 @@ class TaskLocalTokens(SimpleNamespace):
 
 
 class SharedToken(SimpleNamespace):
-    """The value of `lock.local` for `thread_local=False`: one token for all tasks."""
+    """Stores one lock token for all tasks. Used as `lock.local` if `thread_local` is False."""
 
     def __init__(self) -> None:
         self.token: bytes | None = None
@@ -72,7 +76,7 @@ class SharedToken(SimpleNamespace):
         self.token = token
 
     def on_not_acquired(self, owner: OwnerTask) -> None:
-        """Keep the token, because it may belong to another task that holds the lock."""
+        """Do nothing, because the stored token may belong to another task that holds the lock."""
 
     def discard(self, token: bytes) -> None:
         if self.token == token:

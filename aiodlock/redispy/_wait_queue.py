@@ -17,12 +17,14 @@ from ._scripts import CONNECTION_ERRORS
 
 # Make the last attempt this long before the deadline, so that the response arrives in time.
 _LAST_ATTEMPT_MARGIN_S: Final = 0.02
-# A key expires slightly after the TTL that the server reports in whole milliseconds.
+# Wait this much longer than the holder's remaining TTL before trying again. The server reports the
+# TTL in whole milliseconds, so the key can outlive it slightly.
 _EXPIRY_SLACK_S: Final = 0.002
-# An upper limit that keeps timers finite.
+# The longest single sleep. It avoids setting an infinite timer when a wait has no deadline.
 _MAX_SLEEP_S: Final = 3600.0
-# After local tasks have passed the lock among themselves for this many poll intervals, they leave
-# it free for slightly more than one interval, so that a polling process elsewhere can acquire it.
+# Tasks in this process could pass the lock among themselves forever and starve other processes. To
+# prevent that, after they have had the lock for 10 poll intervals in a row, they leave it free for
+# 1.2 intervals. That is long enough for another process to poll and acquire the lock.
 _MAX_STREAK_INTERVALS: Final = 10.0
 _FAIRNESS_GAP_INTERVALS: Final = 1.2
 
@@ -70,15 +72,17 @@ class LocalWaitQueue:
     async def wait(
         self, acquisition: RedisPyAcquisition, poll_interval: float, deadline: float
     ) -> bool:
-        """Try to acquire the lock until `deadline` (in loop time). Return whether it succeeded.
+        """Try to acquire the lock until `deadline`, and return whether the lock was acquired.
+
+        `deadline` is a time on the event loop's clock.
 
         Raises:
-            redis.RedisError, OSError: A request failed, or the last one got no response.
+            redis.RedisError, OSError: A request failed, or the last request got no response.
         """
         waiter = LocalWaiter(poll_interval, should_attempt=self.is_empty)
         self._waiters.append(waiter)
-        # The queue polls at the shortest interval of any waiter, so the head must recompute its
-        # delay.
+        # The first waiter polls for the whole queue, at the shortest interval that any waiter has
+        # requested. Wake it so that it takes the new waiter's interval into account.
         self._waiters[0].wake()
         acquired = False
         try:
@@ -118,8 +122,9 @@ class LocalWaitQueue:
                     if await self._attempt(waiter, acquisition, deadline):
                         return True
                 except RedisTimeoutError:
-                    # If an earlier attempt found the lock held, treat a timeout at the deadline as
-                    # an ordinary failure to acquire.
+                    # The response did not arrive before the deadline. If an earlier attempt showed
+                    # that the lock is held, report that the lock was not acquired instead of
+                    # raising a network error.
                     if not was_refused or loop.time() < deadline - _LAST_ATTEMPT_MARGIN_S:
                         raise
                     return False
@@ -141,8 +146,9 @@ class LocalWaitQueue:
         try:
             remaining = await acquisition.attempt(response_deadline=response_deadline)
         except CONNECTION_ERRORS:
-            # Make all waiters try now, so that they detect the outage together instead of one after
-            # another.
+            # Redis is unreachable. Make all waiters try now, so that they all get the error at
+            # once. Otherwise each waiter would start its own attempt only after the previous one
+            # failed.
             if waiter is self._waiters[0]:
                 for other in self._waiters:
                     other.should_attempt = True
@@ -170,7 +176,8 @@ class LocalWaitQueue:
         now = asyncio.get_running_loop().time()
         if self._not_before > now:
             return self._not_before - now
-        # Count from the last response, so that newly arriving waiters cannot postpone the poll.
+        # Count the interval from the last response, not from now. Each new waiter causes this delay
+        # to be recomputed, so a stream of new waiters could otherwise postpone the poll forever.
         due = self._last_response_at + clock.apply_jitter(
             self._get_poll_interval(), random.random()
         )

@@ -15,7 +15,7 @@ from ._redis import LockServer, lock_server
 
 try:
     import pytest
-except ImportError:  # The demo imports this module, and must work without pytest.
+except ImportError:  # `aiodlock demo` imports this module and must work without pytest.
     pytest = None  # type: ignore[assignment]
 
 if TYPE_CHECKING:
@@ -50,10 +50,13 @@ async def memory_client(**options: Any) -> AsyncIterator[LockClient]:
 def _aiodlock_virtual_clock() -> Iterator[None]:
     """Run the test on a virtual clock that skips ahead whenever every task is waiting.
 
-    Affects asyncio's timers, lease deadlines, key expiry on `memory://`, `time.time`,
-    `time.monotonic` and `time.sleep`. Time passes at real speed while a worker thread of asyncio or
-    AnyIO is awaited. Do not use it with real servers or subprocesses: timeouts would expire before
-    they respond. Requires an `asyncio.SelectorEventLoop` that runs in the test's thread.
+    The clock controls asyncio's timers, lease deadlines, key expiry on `memory://`, `time.time`,
+    `time.monotonic` and `time.sleep`. While a task waits for an asyncio or AnyIO worker thread, the
+    clock runs at real speed.
+
+    Do not use this fixture with real servers or subprocesses, because timeouts would expire before
+    they could respond. The event loop must be an `asyncio.SelectorEventLoop` that runs in the
+    test's thread.
     """
     from ._virtual_clock import virtual_clock
 
@@ -62,15 +65,17 @@ def _aiodlock_virtual_clock() -> Iterator[None]:
 
 
 def _aiodlock_client(request: pytest.FixtureRequest) -> Iterator[LockClient]:
-    """Provide a `LockClient` with its own in-memory backend, on the test's event loop."""
+    """Provide a `LockClient` that has its own in-memory backend and uses the test's event loop."""
     from aiodlock import LockClient
 
     if "aiodlock_virtual_clock" in request.fixturenames:
-        # Start the clock first, so that the client is closed before real time is restored.
+        # Set up the virtual clock before the client. pytest tears fixtures down in reverse order,
+        # so the client is then closed while the virtual clock is still active.
         request.getfixturevalue("aiodlock_virtual_clock")
     client = LockClient.from_url("memory://")
     yield client
-    # pytest-asyncio or AnyIO may already have closed the test's loop and cancelled its tasks.
+    # Close the client only if its event loop is still usable. pytest-asyncio or AnyIO may already
+    # have closed the loop and cancelled its tasks.
     loop = client._loop  # noqa: SLF001 - not part of the public API
     if loop is not None and not loop.is_closed() and not loop.is_running():
         loop.run_until_complete(client.aclose())

@@ -1,8 +1,8 @@
 """Fault injection for users' tests: lost leases, process pauses and server outages.
 
-No real time passes. Each function immediately applies the effect that the fault would have on one
-client's leases, both in the client and in its backend. A test therefore takes milliseconds whatever
-the TTL, and works with `memory://`.
+These functions do not wait for leases to expire. Instead, they immediately change the state of one
+client and its backend to what it would be after the fault. A test therefore takes milliseconds
+regardless of the TTL, and also works with `memory://`.
 """
 
 # ruff: noqa: SLF001 - uses the client's private attributes, so that the client needs no test hooks
@@ -36,11 +36,12 @@ async def lose_lease(locks: LockClient, name: str, *, wait_timeout: float = 2.0)
 
     Args:
         locks: The client that the code under test uses.
-        name: The lock name. If the client has several leases on it, all of them are lost.
-        wait_timeout: Seconds to wait for the client to acquire the lock, if it has not yet.
+        name: The lock name. If the client has several leases on this lock, all of them are lost.
+        wait_timeout: If the client does not hold the lock yet, the number of seconds to wait for
+            the client to acquire it.
 
     Raises:
-        TimeoutError: The client did not hold the lock within `wait_timeout`.
+        TimeoutError: The client did not acquire the lock within `wait_timeout`.
         TypeError, ValueError: An argument is invalid.
     """
     runtime, name = _get_runtime(locks), validate_name(name)
@@ -64,20 +65,24 @@ async def lose_lease(locks: LockClient, name: str, *, wait_timeout: float = 2.0)
 async def paused(locks: LockClient, *, cancel_after: float = 0.5) -> AsyncIterator[LockClient]:
     """Simulate a pause of the client's process that lasts longer than any TTL.
 
-    All of the client's leases are lost with the reason `LOOP_STALLED`, and it cannot reach the
-    server until the block ends. No task is actually suspended, so enter the block at the point
-    where the pause should happen, for example in a fake of a function that your code awaits.
+    All of the client's leases are lost with the reason `LOOP_STALLED`, and the client cannot reach
+    the server until the `paused` block ends.
+
+    No task is actually suspended, so you must enter the block at the point in your code where the
+    pause should happen. For example, replace a function that your code awaits with a fake that
+    enters `paused`.
 
     Args:
         locks: The client that the code under test uses.
-        cancel_after: Seconds from the end of the pause until the holders' blocks are cancelled. The
-            delay simulates a write that is already in flight. `lease.check()` raises immediately.
+        cancel_after: How many seconds the code that held a lock keeps running after the pause,
+            before it is cancelled. The delay lets you test a write that happens before the holder
+            learns that it has lost the lock. `lease.check()` raises without this delay.
 
     Yields:
         A second client on the same backend. Use it to act as another process during the pause.
 
     Raises:
-        RuntimeError: The client is already inside `paused` or `server_unreachable`.
+        RuntimeError: `paused` or `server_unreachable` is already active for this client.
         TypeError, ValueError: An argument is invalid.
     """
     runtime = _get_runtime(locks)
@@ -106,9 +111,10 @@ async def paused(locks: LockClient, *, cancel_after: float = 0.5) -> AsyncIterat
 async def server_unreachable(locks: LockClient, seconds: float = 0.0) -> AsyncIterator[None]:
     """Simulate a server outage for one client until the block ends.
 
-    A lease with no more than `seconds` remaining is lost immediately, with the reason
-    `UNREACHABLE`. Other leases become at risk, have `seconds` less time remaining, and are extended
-    after the block. A `wait_timeout` still elapses in real time.
+    The client behaves as if the outage had already lasted for `seconds`. A lease that would have
+    expired in that time is lost immediately, with the reason `UNREACHABLE`. Every other lease is
+    marked as at risk, and its remaining time is reduced by `seconds`. Those leases are extended
+    again when the block ends. `seconds` does not count toward any `wait_timeout`.
 
     Args:
         locks: The client that the code under test uses. Other clients can still reach the server.
@@ -116,7 +122,7 @@ async def server_unreachable(locks: LockClient, seconds: float = 0.0) -> AsyncIt
             is simulated, so the test does not wait for it.
 
     Raises:
-        RuntimeError: The client is already inside `paused` or `server_unreachable`.
+        RuntimeError: `paused` or `server_unreachable` is already active for this client.
         TypeError, ValueError: An argument is invalid.
     """
     runtime, seconds = _get_runtime(locks), validate_seconds("seconds", seconds, minimum=0)
@@ -125,7 +131,8 @@ async def server_unreachable(locks: LockClient, seconds: float = 0.0) -> AsyncIt
         lost = [controller for controller in controllers if controller.remaining <= seconds]
         for controller in controllers:
             controller.simulate_outage(seconds)
-            # The watchdog is still scheduled for the original deadline.
+            # The lease now expires earlier, but the watchdog's timer is still set for the original
+            # deadline. Add a timer for the new deadline.
             runtime.loop.call_later(
                 max(0, controller.remaining) + _POLL_INTERVAL_S,
                 controller.expire_if_overdue,
@@ -164,10 +171,10 @@ async def _revoke_leases(
     release: Callable[..., Awaitable[object]],
     acquire_loops: Iterable[AcquireLoop] = (),
 ) -> None:
-    """Mark leases as lost and remove them from the backend, without cancelling their blocks.
+    """Mark leases as lost and remove them from the backend, without cancelling their holders.
 
-    Waiters in `acquire_loops` that are queued for the same locks are removed first. Otherwise the
-    locks would be handed off to them.
+    `acquire_loops` are the client's own waiters. Any that wait for the same locks are removed from
+    the queue first, because the backend would otherwise grant the freed locks to them.
     """
     lock_names = {controller.name for controller in controllers}
     acquisitions = [
@@ -190,8 +197,9 @@ async def _revoke_leases(
         controller.mark_lost(reason, cancel_scopes=False)
     if controllers:
         release_task = controllers[0].background.start(release_all(), "releasing")
-        # Shield the release, because the caller may be inside one of the affected blocks and be
-        # cancelled. The wait is bounded by the timeout of each request.
+        # The caller may itself hold one of these leases and be cancelled because of the loss, so
+        # shield the release from cancellation. The wait needs no timeout, because each request has
+        # one.
         if cancelled := await wait_shielded(release_task, timeout=math.inf):
             raise cancelled
 
@@ -203,7 +211,7 @@ def _cancel_scopes(controllers: Sequence[LeaseController]) -> None:
 
 @contextlib.contextmanager
 def _simulate_outage(runtime: ClientRuntime, message: str) -> Iterator[None]:
-    """Make every request of the client fail, and keep hand-offs from waking its waiters."""
+    """Make every request of the client fail, and stop notifications from waking its waiters."""
 
     async def fail(*_: object, **__: object) -> NoReturn:
         await asyncio.sleep(0)
@@ -235,7 +243,7 @@ def _simulate_outage(runtime: ClientRuntime, message: str) -> Iterator[None]:
 
 
 def _list_request_methods(backend: Backend) -> set[str]:
-    """Return the names of the interface methods with which `backend` contacts its server."""
+    """Return the names of the abstract async methods that `backend` uses to send requests."""
     return {
         name
         for base in type(backend).__mro__
@@ -245,7 +253,7 @@ def _list_request_methods(backend: Backend) -> set[str]:
 
 
 class _BorrowedFactory(BackendFactory):
-    """A wrapper for another client's factory, which that client remains responsible for closing."""
+    """Lets a second client use the backend factory of the first client without closing it."""
 
     def __init__(self, factory: BackendFactory) -> None:
         self._factory = factory

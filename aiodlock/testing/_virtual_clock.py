@@ -1,7 +1,8 @@
 """A clock for tests that skips the time an event loop would spend waiting for its next timer.
 
-looptime does the same for the loop alone. It is not used because installing it activates a pytest
-plugin that patches the loop of every test and requires pytest-asyncio.
+The looptime package is similar, but it controls only the event loop's clock. We do not use looptime
+because installing it activates a pytest plugin, which patches the event loop of every test and
+requires pytest-asyncio.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ import anyio.to_thread
 
 from aiodlock._core import clock
 
-# Every loop iteration takes some time. Otherwise code that polls with `sleep(0)` would never reach
-# its deadline.
+# Advance the clock by at least this much in each iteration of the event loop. Otherwise time would
+# never pass for code that polls with `sleep(0)`, and it would never reach its deadline.
 _ITERATION_S: Final = 1e-6
 # How often the clock is updated while it runs at real speed.
 _REAL_STEP_S: Final = 0.01
@@ -28,7 +29,10 @@ _REAL_STEP_S: Final = 0.01
 
 @contextlib.contextmanager
 def virtual_clock() -> Iterator[None]:
-    """Run the event loops of the current thread, aiodlock and fakeredis on one virtual clock."""
+    """Make asyncio, aiodlock and fakeredis use one virtual clock until the block ends.
+
+    Only event loops that run in the current thread advance the clock.
+    """
     virtual = _VirtualClock()
     loop_class = asyncio.BaseEventLoop
     patches: list[tuple[object, str, Callable[[Any], object]]] = [
@@ -48,12 +52,13 @@ def virtual_clock() -> Iterator[None]:
 
 
 class _VirtualClock:
-    """The elapsed virtual time. Each `wrap_` method returns a replacement for a real function."""
+    """Tracks virtual time. Each `wrap_*` method builds a replacement for a standard function."""
 
     def __init__(self) -> None:
         self._elapsed_s = 0.0
         self._thread = threading.current_thread()
-        # A worker thread cannot skip ahead, so time passes at real speed while one is awaited.
+        # The calls to worker threads that are being awaited. A thread needs real time to do its
+        # work, so the clock runs at real speed while this set is not empty.
         self._thread_waits: set[object] = set()
 
     def wrap_clock(self, read: Callable[[], float]) -> Callable[[], float]:
@@ -64,7 +69,8 @@ class _VirtualClock:
         read_virtual = self.wrap_clock(read)
 
         def now() -> float:
-            # Any other loop would sleep in real time while no lease ever expired.
+            # Reject event loops that do not advance the virtual clock. On such a loop, leases would
+            # never expire.
             loop = _get_running_loop()
             if loop and not (isinstance(loop, asyncio.SelectorEventLoop) and self._in_test_thread):
                 raise RuntimeError(

@@ -1,1 +1,4 @@
-"""Division of items among the live instances of a service. `member` describes the algorithm."""
+"""Partitioning, which divides a list of items among the running instances of a service.
+
+The algorithm is described in `member.py`.
+"""

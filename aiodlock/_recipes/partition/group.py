@@ -15,10 +15,11 @@ from ..shared_lock import READ_POLICY, SharedLockPolicy
 
 
 class PartitionGroup:
-    """The locks of one partition group.
+    """Provides the locks that the members of one partition group use to coordinate.
 
-    Each member holds a read lock on the group's name. A second read lock signals changes to the
-    item list, and each item has an exclusive lock named `<group>:<item>`.
+    Each member holds a read lock that is named after the group, so the holders of that lock are the
+    current members. A member briefly holds a second read lock, `change_signal`, to announce that
+    the item list has changed. Each item also has an exclusive lock named `<group>:<item>`.
     """
 
     def __init__(
@@ -30,7 +31,8 @@ class PartitionGroup:
         self.join_lock = Lock(get_runtime, name, options, _MEMBERSHIP_POLICY)
         standby_options = options._replace(wait_timeout=None, is_standby=True)
         self.rejoin_lock = Lock(get_runtime, name, standby_options, _MEMBERSHIP_POLICY)
-        # Item names are never empty, so this cannot collide with an item's lock.
+        # Item locks are named "<group>:<item>" and item names are never empty, so no item uses the
+        # name "<group>:".
         self.change_signal = Lock(get_runtime, f"{name}:", options, READ_POLICY)
 
     async def inspect_members(self) -> LockSnapshot:
@@ -46,7 +48,7 @@ class PartitionGroup:
         return Lock(self._get_runtime, lock_name, self._options)
 
     def make_item_locks(self, items: object) -> dict[str, Lock]:
-        """Validate the user's item list, and return a lock for each item by name."""
+        """Validate the user's item list, and return a mapping from item name to lock."""
         if isinstance(items, str | bytes) or not isinstance(items, Iterable):
             raise TypeError(f"names must be a collection of str; got {items!r:.60}")
         return {name: self.make_item_lock(name) for name in items}
@@ -55,22 +57,23 @@ class PartitionGroup:
 def compute_quota(item_count: int, member_count: int, member_index: int) -> int:
     """Return how many items the member at the zero-based `member_index` should own.
 
-    If the items do not divide evenly, the first members get one more.
+    If the items cannot be divided evenly, the members with the lowest indexes each get one extra.
     """
     return item_count // member_count + (member_index < item_count % member_count)
 
 
 def list_members_by_age(snapshot: LockSnapshot) -> list[HolderRecord]:
-    """Return the members, oldest first.
+    """Return the members in the order in which they joined the group.
 
-    In this order, no member's quota grows when another joins or shrinks when another leaves.
+    Assigning quotas in this order avoids moving items unnecessarily. When a member joins, no other
+    member's quota grows. When a member leaves, no other member's quota shrinks.
     """
     members = filter(is_member, snapshot.holders)
     return sorted(members, key=lambda record: (record.fencing_token or 0, record.owner_token))
 
 
 def is_member(record: HolderRecord) -> bool:
-    """Return whether a holder is a partition member rather than an ordinary reader."""
+    """Return whether a holder of the group's lock is a member, not an unrelated reader."""
     return record.access == "reading" and tokens.is_member_token(record.owner_token)
 
 

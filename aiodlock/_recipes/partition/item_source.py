@@ -1,8 +1,9 @@
 """Loading and refreshing one member's copy of the item list.
 
-The quotas add up only if all members divide the same list. A member that finds a change therefore
-announces it by briefly holding the read lock `PartitionGroup.change_signal`. The other members
-poll that lock every second, and then reload their own lists. The list itself is never sent to the
+Each member computes its share of the items from its own copy of the list, so all members need the
+same list. When a member sees that the list has changed, it announces the change by briefly holding
+the read lock `PartitionGroup.change_signal`. The other members poll that lock every second, and
+reload their own lists when they see a new announcement. The list itself is never sent to the
 backend.
 """
 
@@ -24,14 +25,18 @@ _log = logging.getLogger("aiodlock")
 
 ItemProvider: TypeAlias = Callable[[], Awaitable[Iterable[str]]] | Collection[str]
 
-# How often to poll the change signal.
+# How often to check whether another member is announcing a change to the item list.
 _CHANGE_POLL_INTERVAL_S: Final = 1.0
-# The time limit for a reload, unless `refresh_interval` is longer. The first load has no limit.
+# The timeout for reloading the item list. If `refresh_interval` is longer, it is used as the
+# timeout instead. The first load has no timeout.
 _LOAD_TIMEOUT_S: Final = 30.0
 
 
 class ItemSource:
-    """Keeps `locks` up to date, and calls `on_change` when any member's item list changes."""
+    """Loads the item list, and keeps a lock for each item in `locks`.
+
+    `on_change` is called when this member's list changes, and when a member announces a change.
+    """
 
     def __init__(
         self,
@@ -51,7 +56,8 @@ class ItemSource:
     async def load(self) -> None:
         """Load the item list.
 
-        The user's function runs in its own task, because it may swallow or raise `CancelledError`.
+        The user's function runs in its own task. Otherwise it could suppress a cancellation of the
+        calling task by catching `CancelledError`.
         """
         load_task = asyncio.create_task(
             self._fetch_items(), name=f"aiodlock partition loader {self._group.name!r}"
@@ -95,18 +101,22 @@ class ItemSource:
                     exc_info=error,
                     extra={"lock_name": name},
                 )
-            # Do not announce a change found by a requested reload, or a frequently changing list
-            # would be reloaded every second. A shorter list is the exception: members with the
-            # longer list would have no capacity for the items that this member gives up.
+            # Announce a change only if a periodic reload found it. If requested reloads were
+            # announced too, members would keep triggering each other's reloads whenever the list
+            # changes often. However, always announce a list that became shorter. This member now
+            # gives up items, and members that still have the longer list would have no capacity to
+            # take them.
             if self.locks is not previous_locks and (
                 not was_requested or len(self.locks) < len(previous_locks)
             ):
                 self._announcement_requested.set()
 
     async def announce_changes(self) -> None:
-        """Hold the change signal after each change, long enough for every member to see it.
+        """Tell the other members about each change to the item list.
 
-        If that fails, the other members still reload after `refresh_interval`.
+        The announcement consists of holding the `change_signal` lock for two poll intervals, so
+        that every member sees it. If the lock cannot be acquired, the other members still find the
+        change when they reload after `refresh_interval`.
         """
         while await self._announcement_requested.wait():
             self._announcement_requested.clear()
@@ -115,7 +125,10 @@ class ItemSource:
                     await asyncio.sleep(2 * _CHANGE_POLL_INTERVAL_S)
 
     async def poll_for_changes(self) -> None:
-        """Poll the change signal, and request one reload for each new announcement."""
+        """Reload the item list whenever a member announces that the list has changed.
+
+        A member announces a change by holding the `change_signal` lock, which this method polls.
+        """
         announcers: set[str] = set()
         while True:
             await asyncio.sleep(_CHANGE_POLL_INTERVAL_S)

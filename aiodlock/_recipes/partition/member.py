@@ -1,12 +1,12 @@
 """The balancing algorithm that each member of a partition group runs.
 
-There is no coordinator. Each member holds a read lock on the group's name and counts the readers
-every second. The count determines how many items the member should own, but not which ones. A
-member with too many items releases some, and a member with too few looks for free ones. No other
-item moves.
+There is no coordinator. Each member holds a read lock that is named after the group, and counts the
+holders of that lock every second. From the count, the member computes its quota: the number of
+items that it should own. A member with too many items releases some, and a member with too few
+looks for free ones. All other items stay with their current owners.
 
-Members may briefly disagree about the count, which only makes the distribution uneven. Mutual
-exclusion never depends on the count, because each item has its own lock.
+Members may briefly disagree about the count. The items are then distributed unevenly, but no item
+can have two owners, because each item has its own lock.
 """
 
 from __future__ import annotations
@@ -30,18 +30,24 @@ from .worker import ItemWorker, ServeFunction
 
 _log = logging.getLogger("aiodlock")
 
-# The interval between member counts, and its minimum while this member has too few items.
+# A member recounts the group and rebalances at the first interval. While it has too few items, it
+# may rebalance sooner, but never more often than the second interval.
 _BALANCE_INTERVAL_S: Final = 1.0
 _MIN_BALANCE_INTERVAL_S: Final = 0.1
-# How many items to inspect concurrently, and the rate limit when a search keeps finding none free.
+# Limits on the search for free items. The first is the number of item locks to inspect
+# concurrently. The second limits the request rate when repeated searches find no free item.
 _INSPECT_BATCH_SIZE: Final = 100
 _MAX_INSPECTIONS_PER_S: Final = 200
-# Rate limit for acquisition warnings, because thousands of items may fail with the same error.
+# The minimum time between warnings about items that could not be acquired. Without a limit,
+# thousands of items could each log the same error.
 _WARNING_INTERVAL_S: Final = 60.0
 
 
 class PartitionMember:
-    """This instance's membership for one `async with` block. Runs two tasks per owned item."""
+    """Acts as one member of a partition group for the duration of an `async with` block.
+
+    Each item that the member owns uses two tasks: one holds the lock, and the other runs `serve`.
+    """
 
     def __init__(
         self,
@@ -60,7 +66,7 @@ class PartitionMember:
         self.joined: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._tasks = asyncio.TaskGroup()
         self._member_tokens: list[str] = []
-        self._extra_items: set[str] = set()  # Orphaned items taken beyond the quota.
+        self._extra_items: set[str] = set()  # Items taken over in addition to the quota.
         self._wakeup = asyncio.Event()
         self._workers: dict[str, tuple[ItemWorker, asyncio.Task[None]]] = {}  # Newest last.
         self._next_check_at: dict[str, float] = {}  # When to inspect each item next.
@@ -68,12 +74,15 @@ class PartitionMember:
 
     @property
     def owned(self) -> frozenset[str]:
-        """The items that this member holds and is not giving up."""
+        """The items that this member holds, excluding those that it is about to release."""
         leases = ((name, self._workers[name][0].lease) for name in self._list_assigned_items())
         return frozenset(name for name, lease in leases if lease and lease.is_held)
 
     async def run(self) -> None:
-        """Run until cancelled or until a permanent error. All tasks have ended on exit."""
+        """Take part in the group until cancelled, or until an error occurs that is not retried.
+
+        All tasks that this method starts have ended by the time it exits.
+        """
         item_source = self._item_source
         await item_source.load()
         background_loops = (
@@ -98,7 +107,10 @@ class PartitionMember:
             raise error from error.__cause__
 
     async def _maintain_membership(self) -> None:
-        """Join the group, and rejoin after each loss. Item leases are kept meanwhile."""
+        """Join the group, and rejoin whenever the membership lease is lost.
+
+        The member keeps its items while it rejoins.
+        """
         group = self._group
         while True:
             try:
@@ -128,29 +140,39 @@ class PartitionMember:
                 await self._access_backoff.wait(error)
 
     async def _verify_item_leases(self) -> None:
-        """Extend each item's lease, so that a lost lease stops its `serve` call immediately.
+        """Find out whether any item's lease has been lost, by extending each lease.
 
-        A server that lost the membership lease may have lost the items' leases too.
+        This is called after the membership lease was lost, because the server may have lost the
+        items' leases too. If an extension fails for that reason, the item's `serve` call is
+        cancelled immediately.
         """
         with contextlib.suppress(ServerUnreachable):
             for worker, _ in list(self._workers.values()):
                 if worker.lease is not None:
-                    with contextlib.suppress(LeaseLostError, RuntimeError):  # Lost or released.
+                    # Already lost or released.
+                    with contextlib.suppress(LeaseLostError, RuntimeError):
                         await worker.lease.extend()
 
     async def _balance(self, lease: Lease) -> float:
-        """Count the members and release or acquire items. Return the delay until the next round."""
+        """Count the members, and release or acquire items to meet this member's quota.
+
+        Returns:
+            The number of seconds to wait before calling this method again.
+        """
         snapshot = await self._group.inspect_members()
         member_tokens = [record.owner_token for record in list_members_by_age(snapshot)]
-        # If the list of holders is truncated, this member's position is unknown. Assume that it is
-        # first, which rounds its quota up.
+        # The backend may list only some of the holders, and then this member's position among them
+        # is unknown. Assume that it is the first member, so that its quota is rounded up and no
+        # item is left without an owner.
         if snapshot.holder_count > len(snapshot.holders):
             member_tokens = [lease.owner_token] * snapshot.holder_count
         if lease.owner_token not in member_tokens:
-            await lease.extend()  # Detects a lost lease, or repairs a quorum node.
+            # This member is missing from the list. Extending its lease either detects that the
+            # lease is lost or, with Redlock, restores the lease on nodes that no longer have it.
+            await lease.extend()
             return _BALANCE_INTERVAL_S
         if member_tokens != self._member_tokens:
-            if self._member_tokens:  # A new member has only just loaded its list.
+            if self._member_tokens:  # Skip the reload right after joining.
                 self._item_source.reload_requested.set()
             self._member_tokens = member_tokens
             self._reset_search()
@@ -178,8 +200,8 @@ class PartitionMember:
             if check_at <= now
         )
         for start in range(0, len(due), _INSPECT_BATCH_SIZE):
-            # Inspecting before acquiring costs a request, but avoids sending thousands of
-            # `not_acquired` events to the observer.
+            # Inspect each lock before trying to acquire it. This costs an extra request, but failed
+            # attempts would send thousands of `not_acquired` events to the observer.
             free_items = await self._find_free_items(
                 name for _, name in due[start : start + _INSPECT_BATCH_SIZE]
             )
@@ -194,11 +216,15 @@ class PartitionMember:
         return min(self._get_unassigned_items().values(), default=math.inf)
 
     async def _claim_orphaned_items(self) -> None:
-        """Take items that stay free, even beyond the quota, in case no other member lists them."""
+        """Acquire items that have had no owner for a long time, even if that exceeds the quota.
+
+        An item can stay without an owner if it is missing from the other members' item lists.
+        """
         await asyncio.shield(self.joined)
         while True:
-            # Within this time, a member with spare capacity finds a free item, or its membership
-            # expires.
+            # Give the other members time to take a free item first. Within this period, a member
+            # with spare capacity either finds the item or, if it has crashed, drops out of the
+            # group.
             grace_period_s = max(self._group.join_lock.ttl, 4 * self._compute_search_interval())
             await asyncio.sleep(max(grace_period_s, self._item_source.refresh_interval))
             unassigned = list(self._get_unassigned_items())
@@ -222,16 +248,20 @@ class PartitionMember:
                 )
 
     async def _find_free_items(self, item_names: Iterable[str]) -> list[str]:
-        """Return the items that are free and still unassigned once all responses have arrived."""
+        """Inspect the items concurrently, and return those whose locks are free.
+
+        An item is left out if this member started a worker for it during the inspection.
+        """
         async with asyncio.TaskGroup() as tasks:
             checks = {name: tasks.create_task(self._is_free(name)) for name in item_names}
         unassigned = self._get_unassigned_items()
         return [name for name, check in checks.items() if check.result() and name in unassigned]
 
     async def _is_free(self, name: str) -> bool:
-        """Return whether an item is free. If it is not, schedule its next inspection.
+        """Return whether an item's lock is free. If the lock is held, schedule another check.
 
-        The delay grows with the time since the last change, but never exceeds the holder's TTL.
+        The longer the members and items have stayed the same, the later the next check is. However,
+        it is never later than the expiry of the current holder's lease.
         """
         delay = min(
             self._compute_search_interval(),
@@ -240,7 +270,7 @@ class PartitionMember:
         try:
             info = await self._group.make_item_lock(name).inspect()
         except LockError as error:
-            self._log_acquire_error(error)  # Keep searching: other nodes of a cluster may respond.
+            self._log_acquire_error(error)  # Other items may be on a reachable cluster node.
         else:
             if not info.held:
                 return True
@@ -250,7 +280,7 @@ class PartitionMember:
         return False
 
     def _compute_search_interval(self) -> float:
-        """Return the longest time between inspections of an item while more items are needed."""
+        """Return the maximum time between two checks of an item while this member needs more."""
         return max(_BALANCE_INTERVAL_S, len(self._item_source.locks) / _MAX_INSPECTIONS_PER_S)
 
     def _on_items_changed(self) -> None:
@@ -261,26 +291,28 @@ class PartitionMember:
         self._wakeup.set()
 
     def _reset_search(self) -> None:
-        """Make every item due for inspection.
+        """Restart the search for free items, so that every item is checked again immediately.
 
-        Items that this member held before come first. The rest are shuffled, so that members rarely
-        compete for the same item.
+        Items that this member held before are checked first. The rest are checked in random order,
+        so that members rarely compete for the same item.
         """
-        self._extra_items.clear()  # Another member may now have capacity for them.
+        self._extra_items.clear()  # Another member may now be able to take these items.
         previous, self._changed_at = self._next_check_at, clock.now()
         self._next_check_at = {
             name: min(previous.get(name, 0), -random.random()) for name in self._item_source.locks
         }
 
     def _start_worker(self, name: str) -> ItemWorker:
-        # Clean up in a callback, because the task may be cancelled before it starts.
+        # Clean up in a done callback. A `finally` block in the task would not run if the task were
+        # cancelled before it started.
         def on_worker_done(_: object) -> None:
             del self._workers[name]
             worker.attempt_finished.set()
             if worker.acquire_error is not None:
                 self._log_acquire_error(worker.acquire_error)
             if name in self._next_check_at:
-                # -1 sorts first, so that an item this member held is the first to be taken back.
+                # Items are checked in order of this time. Use -1 for an item that this member held,
+                # so that the member prefers that item when it needs another one.
                 self._next_check_at[name] = (
                     -1 if worker.lease else clock.now() + _MIN_BALANCE_INTERVAL_S
                 )

@@ -1,7 +1,7 @@
-"""Partitioner, the public interface for dividing items among live instances.
+"""Partitioner, the public interface for dividing items among the instances of a service.
 
-All work runs in one task, `PartitionMember.run`. Entering the block starts the task and leaving
-the block stops it. If the task fails, the block ends.
+Entering the `async with` block starts a background task that runs `PartitionMember.run`, and
+leaving the block stops that task. If the task fails, the block is cancelled and raises the error.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from .member import PartitionMember
 
 
 class Partitioner:
-    """Divides a list of items among live instances. Returned by `LockClient.partition`.
+    """Divides a list of items among the running instances of a service.
 
-    This instance is a member of the group inside `async with partitioner`. `owner` also works
-    outside the block.
+    Returned by `LockClient.partition`. The process is a member of the group while it is inside
+    `async with partitioner`. You can call the `owner` method without joining the group.
     """
 
     def __init__(
@@ -40,14 +40,17 @@ class Partitioner:
 
     @property
     def owned(self) -> frozenset[str]:
-        """The items that this member holds and is not giving up. Does not contact the server."""
+        """The items that this member holds, excluding those that it is about to release.
+
+        Reading this property does not contact the server.
+        """
         return frozenset() if self._member is None else self._member.owned
 
     async def owner(self, name: str) -> str | None:
-        """Return the member that holds `name`, or None if no member does.
+        """Return the member that holds the item `name`, or None if the item has no owner.
 
-        Makes one read-only request (on a quorum, one per node), and is safe to cancel. The owner
-        may have changed by the time this returns.
+        Makes one read-only request (one per node with Redlock), and is safe to cancel. The owner
+        may have changed by the time this method returns.
 
         Args:
             name: The name of an item, without the group's name as a prefix.
@@ -101,8 +104,9 @@ class Partitioner:
             error = None
         cancelled = await self._stop_member()
         failure = None if task.cancelled() else task.exception()
-        # Use the same precedence as a lock does: the body's exception, then a cancellation, then
-        # the member's failure.
+        # If there are several errors, choose one in the same order as a lock does. An exception
+        # from the `async with` body comes first, then a cancellation, and then an error from the
+        # background task.
         if error is None:
             if (pending_error := cancelled or failure) is not None:
                 raise pending_error
@@ -116,12 +120,19 @@ class Partitioner:
         return f"<Partitioner {self.name!r} owned={len(self.owned)}>"
 
     def _on_member_done(self, task: asyncio.Task[None]) -> None:
-        """Cancel the block if the member failed, so the service does not run on without it."""
+        """Cancel the `async with` block if the background task has failed.
+
+        Otherwise the service would keep running without serving any items.
+        """
         if not task.cancelled() and task.exception() and self._scope is not None:
             self._scope.cancel()
 
     async def _stop_member(self) -> asyncio.CancelledError | None:
-        """Cancel every `serve` call and wait for it. Return any cancellation received."""
+        """Cancel the background task, and wait until it and all `serve` calls have ended.
+
+        If the calling task is cancelled during the wait, return the `CancelledError` instead of
+        raising it. Otherwise return None.
+        """
         self._task.cancel()
         cancelled = await wait_shielded(self._task, timeout=math.inf)
         self._member = None

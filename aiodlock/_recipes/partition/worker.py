@@ -1,7 +1,8 @@
-"""The worker that acquires and serves one item of a partition group.
+"""The worker that acquires one item of a partition group and runs `serve` for it.
 
-A worker is a job that gives up, instead of waiting, if its lock is held. One task acquires, uses
-and releases each lease, so a cancellation cannot strand a lease between two tasks.
+A worker is like a job, except that it stops instead of waiting if another member holds the lock.
+The same task acquires, uses and releases each lease. If a lease were passed between tasks, a
+cancellation at that moment could leave it unreleased.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ _STUCK_WARNING_DELAY_S: Final = 3.0
 
 
 class ItemWorker(JobRunner):
-    """Runs `serve` for one item, restarting it on failure, until the item is given up or lost."""
+    """Runs `serve` for one item until the item is released or lost. Restarts it on failure."""
 
     lease: Lease | None = None
     acquire_error: LockError | None = None
-    """The error from the last attempt. Finding the lock held is not an error."""
+    """The error from the last attempt to acquire the lock. Not set if the lock was merely held."""
     is_stopping = False
-    """Whether the item no longer counts toward the quota, even if `serve` is still running."""
+    """Whether the worker is stopping. If so, its item does not count toward the member's quota."""
     _next_run_at = 0.0
 
     def __init__(self, lock: Lock, name: str, serve: ServeFunction, retry: Backoff) -> None:
@@ -47,7 +48,10 @@ class ItemWorker(JobRunner):
         self.attempt_finished = asyncio.Event()
 
     async def run(self) -> None:
-        """Serve the item, with a new lease per run, because a lease can claim a fence only once."""
+        """Acquire the item's lock and run `serve`, and repeat both steps if `serve` fails.
+
+        Each run gets a new lease, because `fence.claim()` succeeds only once per lease.
+        """
         try:
             while lease := await self._try_acquire():
                 async with lease:
@@ -68,18 +72,21 @@ class ItemWorker(JobRunner):
         return self.lease
 
     def _delay_next_run(self, controller: LeaseController, next_run_at: float) -> None:
-        """Record when to restart. `run` waits for that time while it holds the lease.
+        """Record when to restart `serve`. The worker keeps the lease until then.
 
-        A cooldown would prevent the item from moving to another member or being freed.
+        Unlike a job, a worker does not set a cooldown on the lock. During a cooldown, the item
+        could neither move to another member nor be freed.
         """
         self._next_run_at = next_run_at
 
     async def _wait_for_cancelled_work(
         self, work_task: asyncio.Task[object]
     ) -> asyncio.CancelledError | None:
-        """Wait for a cancelled `serve` to end. Return any cancellation received.
+        """Wait for a cancelled `serve` call to end.
 
-        If the lease is lost meanwhile, cancel `serve` again, because another member may now start.
+        If the lease is lost during the wait, cancel `serve` again, because another member may now
+        start serving the item. If the calling task is cancelled during the wait, return the
+        `CancelledError` instead of raising it.
         """
         assert self.lease is not None
         self.is_stopping, was_held, cancelled = True, self.lease.is_held, None

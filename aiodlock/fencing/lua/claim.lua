@@ -1,10 +1,11 @@
--- Claim a resource if the fencing token is greater than the stored one.
+-- Store a fencing token in the fence if it is greater than the token that is already stored.
 --
 -- KEYS[1]  fence (string): "<fencing token>/<claim ID>"; never expires
 -- ARGV[1]  fencing token, in decimal without leading zeros
--- ARGV[2]  claim ID, which identifies a retry of the same claim after a lost reply
+-- ARGV[2]  claim ID: a random value that lets the script recognize a request that was sent twice
 --
--- Returns nil if the claim succeeded, or else the stored token, which is equal or greater.
+-- Returns nil if the claim succeeded. Otherwise returns the stored token, which is greater than or
+-- equal to ARGV[1].
 
 local stored = redis.call('GET', KEYS[1])
 if stored then

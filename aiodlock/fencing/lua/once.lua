@@ -1,7 +1,7 @@
--- Claim a name, permanently or for a limited time, unless it is already claimed.
+-- Claim an idempotency key, permanently or for a limited time, unless it is already claimed.
 --
--- KEYS[1]  claim (string): the claim ID
--- ARGV[1]  claim ID, so that a retry after a lost reply gets the same result
+-- KEYS[1]  idempotency key (string): holds the ID of the claim that succeeded
+-- ARGV[1]  claim ID: a random value that lets the script recognize a request that was sent twice
 -- ARGV[2]  TTL of the claim in ms, or 0 for no expiry
 --
 -- Returns 1 if this claim succeeded, or 0 if another claim came first.

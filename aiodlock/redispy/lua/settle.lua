@@ -1,15 +1,15 @@
--- Replace the claim that claim.lua stored with the token and TTL that the caller requested.
+-- Replace the temporary value that claim.lua stored with the caller's real token and TTL.
 --
 -- KEYS[1]  lock (string)
--- ARGV[1]  claim
+-- ARGV[1]  claim: the temporary value
 -- ARGV[2]  token
 -- ARGV[3]  TTL in ms, or "" for no expiry
 --
 -- Returns:
 --   1  The key held the claim, and now holds the token.
---   2  The key already holds the token. An earlier attempt wrote it, unless the claim has expired
---      and another client uses the same token.
---   0  The claim is gone.
+--   2  The key already holds the token. Usually an earlier attempt of this request stored it. If
+--      the claim has expired, another client that uses the same token may have stored it instead.
+--   0  The key holds neither the claim nor the token.
 
 local value = redis.pcall('GET', KEYS[1])
 if value == ARGV[1] then
