@@ -93,7 +93,7 @@ class OtelObserver(Observer):
         self._extensions = meter.create_counter(
             "aiodlock.lock.extensions",
             "{extension}",
-            'Lease extensions, by outcome; "at_risk" counts the first failure in a series.',
+            'Lease extensions, by outcome. Consecutive failures count as one "at_risk".',
         )
         self._losses = meter.create_counter(
             "aiodlock.lock.lost", "{lease}", "Lost leases, by reason."

@@ -92,12 +92,13 @@ class NameTemplate:
             value = "" if field is None else formatter.get_field(field, (), arguments)[0]
             if isinstance(value, set | frozenset):
                 raise TypeError(
-                    f"Template {self._text!r}: {{{field}}} is a set, whose order differs between "
-                    "processes, so each would use a different lock; pass a sorted list"
+                    f"Template {self._text!r}: {{{field}}} is a set. The order of a set differs "
+                    "between processes, so each process would use a different lock name. "
+                    "To fix this, pass a sorted list."
                 )
             if not isinstance(value, str) and has_memory_address(f"{value} {value!r}"):
                 raise TypeError(
-                    f"Template {self._text!r}: {{{field}}} is formatted with a memory address "
+                    f"Template {self._text!r}: {{{field}}} puts a memory address in the lock name "
                     f"({name[:80]!r}), so each process would use a different lock; "
                     f"did you mean {{{field}.id}}?"
                 )
@@ -126,8 +127,9 @@ class NameTemplate:
         parameters = self._signature.parameters
         if not _FIELD_PATTERN.fullmatch(field) or field.partition(".")[0] not in parameters:
             raise ValueError(
-                f"Template {self._text!r}: {{{field}}} is not a parameter of the function; use "
-                f"a parameter ({', '.join(parameters)}) or an attribute of one"
+                f"Template {self._text!r}: {{{field}}} is not a parameter of the function. Each "
+                f"field must be a parameter ({', '.join(parameters)}) or an attribute of a "
+                "parameter."
             )
 
 
@@ -142,26 +144,30 @@ class ResultNameTemplate(NameTemplate):
         for (_, field, spec, _), (literal, _, next_spec, _) in itertools.pairwise(self._parts):
             if field and not (literal or spec or next_spec):
                 raise ValueError(
-                    f"Template {text!r}: put a separator after {{{field}}}, or the values 1, 23 "
-                    "and 12, 3 would share one result"
+                    f"Template {text!r} needs a separator after {{{field}}}. Without a separator, "
+                    "the arguments (1, 23) and (12, 3) would produce the same lock name and "
+                    "share a cached result."
                 )
 
     def _render_field(self, index: int, value: object, text: str) -> str:
         (_, field, _, conversion), *following = self._parts[index:]
         if value is None and conversion != "r":
             raise TypeError(
-                f"Template {self._text!r}: {{{field}}} is None, so unrelated calls would share one "
-                f"result; pass a value, or write {{{field}!r}} if that is intended"
+                f"Template {self._text!r}: {{{field}}} is None, so unrelated calls would share a "
+                f"cached result. Pass a value, or write {{{field}!r}} in the template to allow "
+                "None."
             )
         if not isinstance(value, str) and _SECRET_MASK in text:
             raise TypeError(
-                f"Template {self._text!r}: {{{field}}} contains a masked secret, so unrelated "
-                "calls would share one result; pass an ID or a hash instead"
+                f"Template {self._text!r}: {{{field}}} contains a masked secret. All secrets are "
+                "formatted as the same asterisks, so unrelated calls would share a cached result. "
+                "Pass an ID or a hash instead."
             )
         if not text.strip():
             raise ValueError(
-                f"Template {self._text!r}: {{{field}}} is empty, so unrelated calls would share "
-                f"one result; pass a value, or write {{{field}!r}} if that is intended"
+                f"Template {self._text!r}: {{{field}}} is empty, so unrelated calls would share a "
+                f"cached result. Pass a value, or write {{{field}!r}} in the template to allow "
+                "empty values."
             )
         if isinstance(value, str) and any(part[1] for part in following):
             # Escape the separator inside the value. Otherwise the template "{x}:{y}" would produce

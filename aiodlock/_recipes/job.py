@@ -125,7 +125,10 @@ class JobRunner:
         if self._has_succeeded:
             fields = {"lock_name": lost_error.name, "lock_reason": lost_error.reason.name}
             _log.warning(
-                "Job %r finished without its lease: %s", lost_error.name, lost_error, extra=fields
+                "Job %r finished after losing its lease: %s",
+                lost_error.name,
+                lost_error,
+                extra=fields,
             )
         else:
             log_job_interrupted(lost_error)
@@ -143,8 +146,8 @@ class JobRunner:
         if self._every is None and is_too_long and not self._has_warned:
             self._has_warned = True
             _log.warning(
-                "Job %r is delayed for %.0f s by an earlier `every` or `hold_at_least`; "
-                "use `aiodlock break` to start it now",
+                "Job %r is delayed for %.0f s, because a previous run used the 'every' or "
+                "'hold_at_least' option. To start the job now, run `aiodlock break`.",
                 self._lock.name,
                 refused.ttl_left,
                 extra={"lock_name": self._lock.name},
@@ -268,5 +271,5 @@ def validate_async_function(
 def validate_retry(retry: object) -> Backoff:
     """Return `retry` if it is a `Backoff`; otherwise raise TypeError."""
     if not isinstance(retry, Backoff):
-        raise TypeError(f"retry must be a Backoff; got {retry!r}")
+        raise TypeError(f"'retry' must be a Backoff; got {retry!r}")
     return retry

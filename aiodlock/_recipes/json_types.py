@@ -27,8 +27,9 @@ def validate_return_type(function: Callable[..., Any]) -> None:
     for unsupported in _find_unsupported(hint, _JSON_TYPES, namespace, []):
         raise TypeError(
             f"once() stores results as JSON, which cannot restore {unsupported} in the return type "
-            f"of {getattr(function, '__name__', 'the function')}(). Pass dumps and loads; for a "
-            "pydantic model, dumps=Model.model_dump_json, loads=Model.model_validate_json"
+            f"of {getattr(function, '__name__', 'the function')}(). Pass the 'dumps' and 'loads' "
+            "arguments to once(). For a pydantic model, use dumps=Model.model_dump_json and "
+            "loads=Model.model_validate_json."
         )
 
 

@@ -59,7 +59,7 @@ class OnceRunner:
                     )
                 except (ServerUnreachable, NotAllowedError) as error:
                     _log.warning(
-                        "Could not store the result of %r; retrying until its lease expires: %s",
+                        "Could not store the result of %r; retrying until the lease expires: %s",
                         name,
                         error,
                         extra={"lock_name": name},
@@ -71,8 +71,9 @@ class OnceRunner:
             return self._decode(stored)
         except Exception as error:
             error.add_note(
-                f"aiodlock: loads could not read the stored result of {name!r}. If an earlier "
-                "release stored it, change the name in once(), for example by adding ':v2'."
+                f"aiodlock: the 'loads' function could not read the stored result of {name!r}. If "
+                "an older version of your code stored the result, change the name that you pass "
+                "to once(), for example by adding ':v2'."
             )
             raise
 
@@ -84,7 +85,8 @@ class OnceRunner:
         except Exception as error:
             raise (TypeError if isinstance(error, TypeError) else ValueError)(
                 f"The function for {name!r} has run, but once() cannot store its result, so the "
-                f"next call will run it again. Check the dumps and loads arguments: {error}"
+                "next call will run the function again. Check the 'dumps' and 'loads' arguments. "
+                f"The error was: {error}"
             ) from error
         return stored, result
 
@@ -92,7 +94,7 @@ class OnceRunner:
         """Serialize `result` as text from which the exact output of `dumps` can be restored."""
         dumped = self._dumps(result)
         if not isinstance(dumped, str | bytes):
-            raise TypeError(f"dumps must return str or bytes; got {type(dumped).__qualname__}")
+            raise TypeError(f"'dumps' must return str or bytes; got {type(dumped).__qualname__}")
         payload, type_tag = (dumped.encode(), "s") if isinstance(dumped, str) else (dumped, "b")
         if len(payload) > _MAX_RESULT_BYTES:
             raise ValueError(

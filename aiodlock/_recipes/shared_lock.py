@@ -25,10 +25,13 @@ _SELF_DEADLOCK_HINTS: Final[dict[tuple[Access | None, Access | None], str]] = {
         "a read lock cannot be upgraded, because two upgrading readers would deadlock; "
         "release it first, or start with the write lock and call downgrade()"
     ),
-    ("writing", "reading"): "use await lease.downgrade() to get a read lock",
-    ("reading", "reading"): "a writer is queued in between; acquire the read lock only once",
+    ("writing", "reading"): "to turn the write lock into a read lock, use await lease.downgrade()",
+    ("reading", "reading"): (
+        "a writer is waiting for the task's first read lock, and a second read lock would queue "
+        "behind that writer; acquire the read lock only once"
+    ),
     ("writing", "writing"): "acquire the lock only once",
-    ("permit", "permit"): "it holds all the permits; release one first",
+    ("permit", "permit"): "the task holds all the permits; release one before acquiring another",
 }
 
 
@@ -123,7 +126,7 @@ class Semaphore(Lock):
 
 def validate_permits(permits: object) -> int:
     """Return `permits` if it is an int in the allowed range, or raise TypeError or ValueError."""
-    requirement = f"permits must be an int from 1 to {_MAX_PERMITS}"
+    requirement = f"'permits' must be an int from 1 to {_MAX_PERMITS}"
     if not isinstance(permits, int) or isinstance(permits, bool):
         raise TypeError(f"{requirement}; got {permits!r}")
     if not 1 <= permits <= _MAX_PERMITS:

@@ -141,7 +141,8 @@ class StaleCooldownMonitor:
         # different value, so it is never interrupted.
         if await self._lock._break_lease(holder.value):  # noqa: SLF001
             _log.warning(
-                "Job %r is due with every=%g; ended an earlier cooldown that had %.0f s left",
+                "Job %r is due now according to every=%g, so this instance ended the cooldown "
+                "from the previous run %.0f s early",
                 self._lock.name,
                 self._every,
                 ttl_left,

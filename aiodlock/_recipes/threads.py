@@ -50,7 +50,10 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
         Exception: Whatever the function raises.
     """
     if inspect.iscoroutinefunction(function):
-        raise TypeError(f"run_in_thread() takes a blocking function; await {function!r} directly")
+        raise TypeError(
+            f"run_in_thread() takes a blocking function, but {function!r} is async; "
+            "await it directly instead"
+        )
     # The thread acquires this lock just before it calls the function. If the caller is cancelled
     # first, the caller acquires the lock instead, and the thread skips the function.
     start_guard = threading.Lock()
@@ -77,6 +80,10 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
             raise
         await wait_shielded(future, timeout=math.inf)
         if (error := future.exception()) is not None and not isinstance(error, LeaseLostError):
-            _log.error("A thread failed after its caller was cancelled: %s", error, exc_info=error)
+            _log.error(
+                "A function in run_in_thread() failed after its caller was cancelled: %s",
+                error,
+                exc_info=error,
+            )
         raise
     return future.result()

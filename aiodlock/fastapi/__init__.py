@@ -70,7 +70,7 @@ def install(
         RuntimeError: The app has already started, so it would ignore new handlers.
     """
     if not isinstance(locks, LockClient):
-        raise TypeError(f"locks must be a LockClient; got {locks!r}")
+        raise TypeError(f"'locks' must be a LockClient; got {locks!r}")
     if type(timeout_status) is not int or not 400 <= timeout_status <= 599:
         raise ValueError(f"timeout_status must be an int from 400 to 599; got {timeout_status!r}")
     if type(retry_after) is not int or retry_after < 0:
@@ -89,7 +89,7 @@ def install(
             503, "The lock server is unavailable. Try again later.", retry_headers
         ),
         LeaseLostError: _LockErrorHandler(409, "The lock was lost while processing the request."),
-        StaleFenceError: _LockErrorHandler(409, "The lock was lost to a newer request."),
+        StaleFenceError: _LockErrorHandler(409, "A newer request has taken over the lock."),
         LockError: _LockErrorHandler(500, "The request failed because of an internal lock error."),
     }.items():
         if isinstance(app.exception_handlers.get(error_class, handler), _LockErrorHandler):
@@ -139,11 +139,11 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
             `ValueError` is not raised until the first request, when the route becomes known.
     """
     if wait_timeout in (None, math.inf):
-        raise ValueError("wait_timeout must be finite: a request must not wait indefinitely")
+        raise ValueError("wait_timeout must be finite, so that HTTP requests cannot wait forever")
     if scope not in ("function", "request"):
-        raise ValueError(f'scope must be "function" or "request"; got {scope!r}')
+        raise ValueError(f"'scope' must be 'function' or 'request'; got {scope!r}")
     if locks is not None and not isinstance(locks, LockClient):
-        raise TypeError(f"locks must be a LockClient; got {locks!r}")
+        raise TypeError(f"'locks' must be a LockClient; got {locks!r}")
     options["wait_timeout"] = wait_timeout
     # Create a lock on a temporary client, which never connects, so that invalid options are
     # reported now rather than during a request. The real client's TTL is not known yet. Use the
@@ -192,7 +192,7 @@ def _make_lease_dependency(
     """
     name_dependency = PathNameTemplate(name) if isinstance(name, str) else name
     if not callable(name_dependency):
-        raise TypeError(f"name must be a template or a dependency; got {name!r}")
+        raise TypeError(f"'name' must be a template or a dependency; got {name!r}")
 
     async def hold_lock(
         _connection: HTTPConnection, _name: Annotated[str, Depends(name_dependency)]

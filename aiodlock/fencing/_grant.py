@@ -67,16 +67,19 @@ def to_grant(lease: SupportsFencing) -> Grant:
     try:
         return Grant(lease.name, lease.fencing_token)
     except AttributeError:
-        raise TypeError(f"lease must be a Lease, a Term or a Grant; got {lease!r}") from None
+        raise TypeError(f"'lease' must be a Lease, a Term or a Grant; got {lease!r}") from None
 
 
 def validate_name(name: str, parameter: str = "name") -> str:
     if not isinstance(name, str):
-        raise TypeError(f"{parameter} must be a str; got {name!r}")
+        raise TypeError(f"{parameter!r} must be a str; got {name!r}")
     if not 0 < len(name.encode("utf-8", "surrogatepass")) <= _MAX_NAME_BYTES:
-        raise ValueError(f"{parameter} must be 1 to {_MAX_NAME_BYTES} UTF-8 bytes; got {name!r}")
+        raise ValueError(f"{parameter!r} must be 1 to {_MAX_NAME_BYTES} UTF-8 bytes; got {name!r}")
     if has_memory_address(name):
-        raise ValueError(f"{parameter} must be the same in every process; got {name[:80]!r}")
+        raise ValueError(
+            f"{parameter!r} must be the same in every process, but {name[:80]!r} contains a "
+            "memory address"
+        )
     return name
 
 
@@ -92,8 +95,12 @@ def _format_stale_message(name: str, token: int, stored: int | None) -> str:
         return f"Fence {name!r} has not been claimed; call claim() with fencing token {token} first"
     if stored == token:
         return (
-            f"Fence {name!r} was already claimed with fencing token {token}; claim once per lease"
+            f"Fence {name!r} was already claimed with fencing token {token}; "
+            "call claim() only once per lease"
         )
     if stored < token:
-        return f"Fence {name!r} is claimed with token {stored}, not {token}; call claim() first"
+        return (
+            f"Fence {name!r} is still claimed with the older token {stored}; "
+            f"call claim() with fencing token {token} first"
+        )
     return f"Fencing token {token} for {name!r} is stale: the fence was claimed with token {stored}"

@@ -46,13 +46,13 @@ class RedisFence:
 
     def __init__(self, redis: Redis | RedisCluster, *, prefix: str = "aiodlock-fence:") -> None:
         if not isinstance(redis, Redis | RedisCluster):
-            raise TypeError(f"redis must be a redis.asyncio.Redis or RedisCluster; got {redis!r}")
+            raise TypeError(f"'redis' must be a redis.asyncio.Redis or RedisCluster; got {redis!r}")
         check_resp3_support(redis)
         if not isinstance(prefix, str):
-            raise TypeError(f"prefix must be a str; got {prefix!r}")
+            raise TypeError(f"'prefix' must be a str; got {prefix!r}")
         if len(prefix.encode()) > _MAX_PREFIX_BYTES or set("{}") & set(prefix):
             raise ValueError(
-                f"prefix must be at most {_MAX_PREFIX_BYTES} UTF-8 bytes without {{ and }}; "
+                f"'prefix' must be at most {_MAX_PREFIX_BYTES} UTF-8 bytes without {{ and }}; "
                 f"got {prefix!r}"
             )
         self._redis = redis
@@ -145,7 +145,7 @@ class RedisFence:
             TypeError, ValueError: An argument is invalid.
         """
         if not isinstance(pipeline, Pipeline):
-            raise TypeError(f"pipeline must come from a redis.asyncio.Redis; got {pipeline!r}")
+            raise TypeError(f"'pipeline' must come from a redis.asyncio.Redis; got {pipeline!r}")
         grant = to_grant(lease)
         arguments = cast(Any, _build_write_args(grant, commands))
         pipeline.eval(_WRITE_SCRIPT, 1, self.key(grant.name), *arguments)

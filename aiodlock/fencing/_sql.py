@@ -69,10 +69,10 @@ class SqlFence:
 
     def __init__(self, table: str = "aiodlock_fence") -> None:
         if not isinstance(table, str):
-            raise TypeError(f"table must be a str; got {table!r}")
+            raise TypeError(f"'table' must be a str; got {table!r}")
         if not _TABLE_NAME_PATTERN.fullmatch(table):
             raise ValueError(
-                "table must be an identifier of at most 58 letters, digits and underscores, "
+                "'table' must be an identifier of at most 58 letters, digits and underscores, "
                 f"optionally qualified with a schema; got {table!r}"
             )
         self._tables = {
@@ -194,7 +194,7 @@ class SqlFence:
 
     async def _get_adapter(self, connection: object, name: str) -> SqlAdapter:
         if "\0" in name:  # PostgreSQL's TEXT type cannot store NUL.
-            raise ValueError(f"name must not contain NUL in a SQL database; got {name!r}")
+            raise ValueError(f"'name' must not contain NUL in a SQL database; got {name!r}")
         adapter = await create_sql_adapter(connection)
         if not adapter.is_transactional():
             raise RuntimeError(_NO_TRANSACTION_MESSAGE)

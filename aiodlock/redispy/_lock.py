@@ -81,7 +81,7 @@ class Lock(RedisPyLock):
     ) -> None:
         if not isinstance(redis, Redis | RedisCluster):
             raise TypeError(
-                "redis must be a redis.asyncio.Redis or RedisCluster; "
+                "'redis' must be a redis.asyncio.Redis or RedisCluster; "
                 f"got {type(redis).__module__}.{type(redis).__qualname__}"
             )
         check_resp3_support(redis)

@@ -157,7 +157,7 @@ async def _extend_leases(controllers: Sequence[LeaseController]) -> None:
 
 def _get_runtime(locks: object) -> ClientRuntime:
     if not isinstance(locks, LockClient):
-        raise TypeError(f"locks must be a LockClient; got {type(locks).__qualname__}")
+        raise TypeError(f"'locks' must be a LockClient; got {type(locks).__qualname__}")
     return locks._get_runtime()
 
 

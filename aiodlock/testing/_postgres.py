@@ -159,7 +159,9 @@ class _PostgresServer(LockServer):
         except subprocess.CalledProcessError as error:
             raise RuntimeError(f"{program} failed:\n{error.stderr[:1000]}") from None
         except (OSError, subprocess.TimeoutExpired) as error:
-            as_user = f" as user {self._user!r} (PostgreSQL refuses root)" if self._user else ""
+            as_user = (
+                f" as user {self._user!r} (PostgreSQL cannot run as root)" if self._user else ""
+            )
             raise RuntimeError(
                 f"Cannot run {program}{as_user}: {error}. Install PostgreSQL system-wide, "
                 "or set AIODLOCK_POSTGRES to a `postgres` executable that this user can run"

@@ -81,14 +81,14 @@ class LockServer:
     def process(self) -> subprocess.Popen[bytes]:
         """The server's `subprocess.Popen` object."""
         if self._process is None:
-            raise RuntimeError("The server is not running: enter lock_server() first")
+            raise RuntimeError("The server is not running; start it with a `with` block first")
         return self._process
 
     @property
     def port(self) -> int:
         """The TCP port on 127.0.0.1. It does not change on `restart`."""
         if self._port is None:
-            raise RuntimeError("The server has no port yet: enter lock_server() first")
+            raise RuntimeError("The server has no port yet; start it with a `with` block first")
         return self._port
 
     @property
@@ -205,7 +205,7 @@ class LockServer:
     def _format_port_error(self) -> str:
         if (port := _parse_port_argument(self._server_args)) is not None:
             return f"Port {port} is already in use"
-        return f"All the ports that were tried are in use:\n{self._read_log_tail()}"
+        return f"Cannot start the server: every port tried was in use:\n{self._read_log_tail()}"
 
     def _read_log_tail(self) -> str:
         return "\n".join(self._log_path.read_text(errors="replace").splitlines()[-15:])

@@ -431,7 +431,7 @@ async def test_request_with_a_stale_fence_gets_409(
 
     response = await site.get("/42")
     assert response.status_code == 409
-    assert response.json() == {"detail": "The lock was lost to a newer request."}
+    assert response.json() == {"detail": "A newer request has taken over the lock."}
 
 
 @pytest.mark.parametrize("is_lost", [False, True])

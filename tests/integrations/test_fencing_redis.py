@@ -160,7 +160,7 @@ async def test_write_in_a_pipeline_guards_its_own_commands(redis: Redis, transac
 
 
 async def test_queue_rejects_non_pipeline(redis: Redis) -> None:
-    with pytest.raises(TypeError, match="pipeline must come from"):
+    with pytest.raises(TypeError, match="'pipeline' must come from"):
         RedisFence(redis).queue(redis, FIRST, ("SET", "a", "b"))  # type: ignore[arg-type]
 
 
@@ -221,7 +221,7 @@ async def test_key_with_foreign_data_is_not_modified(redis: Redis) -> None:
     """Covers a string that is not a fence, and a key of another type."""
     fence = RedisFence(redis)
     await redis.set(KEY, "mine")
-    with pytest.raises(ResponseError, match="not a fence"):
+    with pytest.raises(ResponseError, match="contains other data"):
         await fence.claim(FIRST)
     assert await redis.get(KEY) == "mine"
     await redis.delete(KEY)
@@ -286,7 +286,7 @@ async def test_claim_once_rejects_invalid_arguments(
     redis: Redis, error: type[Exception], claim: dict[str, Any]
 ) -> None:
     """Names follow the rules for lock names. A permanent claim uses ttl=None, not infinity."""
-    with pytest.raises(error, match=f"{next(iter(claim))} must be"):
+    with pytest.raises(error, match=f"{next(iter(claim))}'? must be"):
         await RedisFence(redis).claim_once(**{"name": "task:1", **claim})
 
 

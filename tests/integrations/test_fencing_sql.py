@@ -519,10 +519,10 @@ def test_grant_rejects_invalid_token(token: Any, error: type[Exception], allowed
 )
 async def test_invalid_name_is_rejected(name: Any, error: type[Exception]) -> None:
     """Both `Grant` and `claim_once` validate the name."""
-    with pytest.raises(error, match="name must be"):
+    with pytest.raises(error, match="'name' must be"):
         Grant(name, 1)
     connection = sqlite3.connect(":memory:")
-    with contextlib.closing(connection), pytest.raises(error, match="name must be"):
+    with contextlib.closing(connection), pytest.raises(error, match="'name' must be"):
         await fence.claim_once(connection, name)
 
 
@@ -539,7 +539,7 @@ async def test_claim_rejects_nul_in_name_and_non_lease_argument() -> None:
     ("stored", "message"),
     [
         (None, "has not been claimed"),
-        (6, "is claimed with token 6, not 7"),
+        (6, "older token 6; call claim() with fencing token 7"),
         (7, "already claimed with fencing token 7"),
         (8, "Fencing token 7 for 'a' is stale: the fence was claimed with token 8"),
     ],

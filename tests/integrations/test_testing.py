@@ -26,7 +26,7 @@ pytestmark = pytest.mark.realtime
 def test_server_context_manager_starts_server_and_cleans_up(is_paused: bool) -> None:
     """The process and directory are removed even if the process is paused and ignores SIGTERM."""
     server = lock_server()
-    with pytest.raises(RuntimeError, match="enter lock_server"):
+    with pytest.raises(RuntimeError, match="start it with a `with` block"):
         _ = server.url
     with server:
         with BlockingRedis.from_url(server.url) as redis:

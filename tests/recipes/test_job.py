@@ -579,7 +579,7 @@ async def test_job_cancelled_at_any_step_leaves_no_state(locks: LockClient, redi
     [
         ({"every": 0.05}, ValueError, r"every .* at least 0.1"),
         ({"every": "60"}, TypeError, r"every .* at least 0.1"),
-        ({"retry": None}, TypeError, "retry must be a Backoff"),
+        ({"retry": None}, TypeError, "'retry' must be a Backoff"),
         ({"ttl": 5, "max_hold": 4}, ValueError, r"max_hold .* at least 5"),
         ({"name": ""}, ValueError, "non-empty"),
         ({"work": time.sleep}, TypeError, r"aiodlock\.run_in_thread"),

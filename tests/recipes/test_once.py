@@ -179,11 +179,11 @@ async def test_result_that_cannot_be_cached_raises(make_client: MakeClient, redi
             await runs.bind(locks)()
     runs = ControlledFunction(dumps=lambda result: result)
     runs.end.set_result(1)
-    with pytest.raises(TypeError, match="dumps must return str or bytes; got int"):
+    with pytest.raises(TypeError, match="'dumps' must return str or bytes; got int"):
         await runs.bind(locks)()
     runs = ControlledFunction(dumps=str, loads=int)
     runs.end.set_result("not a number")
-    with pytest.raises(ValueError, match=r"'n' has run.* dumps and loads.* invalid literal"):
+    with pytest.raises(ValueError, match=r"'n' has run.* 'dumps' and 'loads'.* invalid literal"):
         await runs.bind(locks)()
     assert await leftover_keys(redis) == []
 
@@ -311,7 +311,7 @@ async def test_return_type_that_json_cannot_restore_is_rejected(locks: LockClien
     hints: list[object] = [Receipt, "Receipt", list["Receipt"], Receipt | None, Invoice, bytes]
     hints += [tuple[int, int], dict[int, int], Annotated[set[str], ""], NewType("Id", uuid.UUID)]
     for hint in hints:
-        with pytest.raises(TypeError, match=r"return type of charge\(\)\. Pass dumps and loads"):
+        with pytest.raises(TypeError, match=r"return type of charge\(\)\. Pass the 'dumps'"):
             locks.once("n", keep=60)(make_function_returning(hint))
     once = locks.once(
         "n", keep=60, dumps=Receipt.model_dump_json, loads=Receipt.model_validate_json

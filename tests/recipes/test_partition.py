@@ -265,7 +265,7 @@ async def test_all_items_are_served_while_members_have_different_lists(
     await group.wait_for_counts(1)
     group.join(make_client(ttl=1.5), refresh=0.05)
     await group.wait_for_counts(1, 11)
-    assert "check that all members have the same list" in caplog.text
+    assert "Check that all members have the same list" in caplog.text
     few[:] = NAMES
     await group.wait_for_counts(6, 5)
 
@@ -315,7 +315,7 @@ async def test_failed_refresh_keeps_the_previous_list(
     group.join(locks, list_items, refresh=0.01)
     await group.wait_for_counts(1)
     response = bad
-    await wait_until(lambda: "keeping the previous list" in caplog.text)
+    await wait_until(lambda: "keep using the previous list" in caplog.text)
     response = ["a", "b", "b"]
     await group.wait_for_counts(2)
     assert len(group.starts) == 2

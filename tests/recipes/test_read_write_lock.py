@@ -369,7 +369,7 @@ async def test_second_read_lock_behind_a_waiting_writer_raises(
     """The writer waits for the first read lock, and the second would wait for the writer."""
     async with locks.reader("x"):
         (writing,) = await enqueue_in_order(redis, locks.writer("x").acquire())
-        with pytest.raises(RuntimeError, match="a writer is queued in between"):
+        with pytest.raises(RuntimeError, match="queue behind that writer"):
             await locks.reader("x").acquire()
         # A different task can wait safely.
         other = asyncio.create_task(locks.reader("x").acquire())

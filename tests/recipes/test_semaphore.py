@@ -173,7 +173,7 @@ async def test_task_holding_all_permits_cannot_wait_for_another(
     """A task may wait for another permit only if a different task holds at least one."""
     lock = locks.semaphore("x", permits=2)
     async with lock, lock:
-        with pytest.raises(RuntimeError, match="it holds all the permits"):
+        with pytest.raises(RuntimeError, match="the task holds all the permits"):
             await lock.acquire()
     async with lock:
         other = await asyncio.create_task(lock.acquire())
@@ -197,7 +197,7 @@ async def test_permits_are_extended_and_lost_independently(redis: Redis, locks: 
 
 
 async def test_invalid_permit_count_is_rejected(locks: LockClient) -> None:
-    allowed = "permits must be an int from 1 to 1000000000"
+    allowed = "'permits' must be an int from 1 to 1000000000"
     for permits in (0, -1, 10**9 + 1):
         with pytest.raises(ValueError, match=allowed):
             locks.semaphore("x", permits=permits)

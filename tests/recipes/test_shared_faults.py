@@ -137,7 +137,7 @@ async def test_semaphore_self_deadlock_uses_the_smallest_limit(
     entered = [await lease.__aenter__() for lease in leases]
     acquiring = locks.semaphore("x", permits=requested).acquire()
     if is_refused:
-        with pytest.raises(RuntimeError, match="it holds all the permits"):
+        with pytest.raises(RuntimeError, match="the task holds all the permits"):
             await acquiring
     else:
         await (await acquiring).release()
@@ -153,7 +153,7 @@ async def test_downgraded_writer_gets_the_reader_self_deadlock_error(
         await lease.downgrade()
         writing = asyncio.create_task(make_client().writer("x").acquire(wait_timeout=20))
         await wait_until(queue_length_is(redis, 1))
-        with pytest.raises(RuntimeError, match="a writer is queued in between"):
+        with pytest.raises(RuntimeError, match="queue behind that writer"):
             await locks.reader("x").acquire()
     await (await writing).release()
 

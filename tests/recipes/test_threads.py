@@ -124,7 +124,9 @@ async def test_cancellation_skips_a_queued_function_and_logs_a_failure(
     work.finish.set()
     await wait_until(running.cancelled)
     assert not await run_in_thread(skipped.is_set)
-    assert caplog.messages == ["A thread failed after its caller was cancelled: disk full"]
+    assert caplog.messages == [
+        "A function in run_in_thread() failed after its caller was cancelled: disk full"
+    ]
 
 
 async def test_lease_can_be_extended_while_asyncio_run_shuts_down(

@@ -50,7 +50,7 @@ class PartitionGroup:
     def make_item_locks(self, items: object) -> dict[str, Lock]:
         """Validate the user's item list, and return a mapping from item name to lock."""
         if isinstance(items, str | bytes) or not isinstance(items, Iterable):
-            raise TypeError(f"names must be a collection of str; got {items!r:.60}")
+            raise TypeError(f"'names' must be a collection of str; got {items!r:.60}")
         return {name: self.make_item_lock(name) for name in items}
 
 

@@ -95,7 +95,8 @@ class ItemSource:
                 if task.cancelling():
                     raise asyncio.CancelledError from error
                 _log.warning(
-                    "Partitioner %r could not reload its names; keeping the previous list: %r",
+                    "Partitioner %r could not reload its list of items, and will keep using the "
+                    "previous list: %r",
                     name,
                     error,
                     exc_info=error,

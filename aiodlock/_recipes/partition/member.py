@@ -240,8 +240,8 @@ class PartitionMember:
                 self._start_worker(name)
             if free_items:
                 _log.warning(
-                    "No other member of %r acquired %r, so this member is taking over; "
-                    "check that all members have the same list of names",
+                    "No other member of group %r acquired the items %r, so this member is taking "
+                    "them over. Check that all members have the same list of items.",
                     self._group.name,
                     free_items,
                     extra={"lock_name": self._group.name},

@@ -69,8 +69,8 @@ class Partitioner:
     async def __aenter__(self) -> Self:
         if self._make_member is None:
             raise TypeError(
-                "Joining a group requires partition(name, names, serve); "
-                "partition(name) only supports owner()"
+                "Cannot join the group without the 'names' and 'serve' arguments of partition(). "
+                "A partitioner that was created without them only supports owner()."
             )
         if self._member is not None:
             raise RuntimeError(f"Partitioner {self.name!r} has already been entered")

@@ -14,7 +14,7 @@ if stored then
   end
   local token = string.match(stored, '^([1-9]%d*)/')
   if not token then
-    return redis.error_reply('ERR the fence key holds something that is not a fence')
+    return redis.error_reply('ERR the fence key contains other data instead of a fencing token')
   end
   -- Compare as strings, because Lua numbers are not exact above 2^53.
   if #token > #ARGV[1] or (#token == #ARGV[1] and token >= ARGV[1]) then
