@@ -125,7 +125,7 @@ class ItemSource:
                 async with self._group.change_signal:
                     await asyncio.sleep(2 * _CHANGE_POLL_INTERVAL_S)
 
-    async def poll_for_changes(self) -> None:
+    async def poll_for_announcements(self) -> None:
         """Reload the item list whenever a member announces that the list has changed.
 
         A member announces a change by holding the `change_signal` lock, which this method polls.

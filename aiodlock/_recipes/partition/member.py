@@ -88,7 +88,7 @@ class PartitionMember:
         background_loops = (
             item_source.reload_periodically,
             item_source.announce_changes,
-            item_source.poll_for_changes,
+            item_source.poll_for_announcements,
             self._claim_orphaned_items,
         )
         try:
