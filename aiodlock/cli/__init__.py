@@ -1,8 +1,8 @@
 """The `aiodlock` command.
 
-Each subcommand is a module with an `add_parser(subparsers)` function, which sets the `run` default
-to a function that takes the parsed arguments and returns an exit code. To add a subcommand, list
-its module in `_COMMANDS`.
+Each subcommand is a module with an `add_parser(subparsers)` function. That function must call
+`parser.set_defaults(run=handler)`, where `handler` takes the parsed arguments and returns an exit
+code. To add a subcommand, list its module in `_COMMANDS`.
 """
 
 import argparse
@@ -36,7 +36,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         args.parser.error(f"unrecognized arguments: {' '.join(unknown)}")
     try:
         exit_code = cast(int, args.run(args))
-        sys.stdout.flush()  # Flush now, so that write errors are handled below.
+        sys.stdout.flush()  # Flush inside the `try` block, so that write errors are caught.
         return exit_code
     except CommandError as command_error:
         print(f"aiodlock: {command_error}", file=sys.stderr)
@@ -55,7 +55,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 class _ArgumentParser(argparse.ArgumentParser):
-    """Exits with 64 on a usage error, because `run` and `doctor` use 2 for other purposes."""
+    """An argument parser that exits with code 64 on a usage error.
+
+    argparse normally exits with code 2, which would be ambiguous. `doctor` uses 2 to report a
+    dangerous finding, and `run` passes on the exit code of the user's command.
+    """
 
     def error(self, message: str) -> NoReturn:
         self.print_usage(sys.stderr)
@@ -85,12 +89,13 @@ def _get_version() -> str:
 
 
 def _open_missing_streams() -> None:
-    """Open /dev/null for any standard stream that was closed at startup, as by `>&-`."""
+    """Replace any standard stream that was closed at startup (`>&-`) with /dev/null."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, Path(os.devnull).open(mode))  # noqa: SIM115 - stays open until exit
 
 
 def _discard_stdout() -> None:
-    # Python flushes stdout again at exit, which would print a second error.
+    # Python flushes stdout again at exit. Redirect stdout to /dev/null, so that this flush does not
+    # fail and print a second error.
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

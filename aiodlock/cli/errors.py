@@ -1,10 +1,13 @@
-"""Exit codes, and the exception that ends a command with one."""
+"""Exit codes of the `aiodlock` command, and the exception that reports a failed command."""
 
 import enum
 
 
 class ExitCode(enum.IntEnum):
-    """Exit codes from sysexits.h and the shell. Schedulers treat 75 as a temporary failure."""
+    """Exit codes, which follow the conventions of sysexits.h and the shell.
+
+    `CONFLICT` is 75 (`EX_TEMPFAIL`), which job schedulers treat as a temporary failure.
+    """
 
     USAGE = 64
     UNREACHABLE = 69

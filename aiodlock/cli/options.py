@@ -32,13 +32,19 @@ REQUEST_TIMEOUT_S: Final = 2.0
 _URL_ENV_VAR: Final = "AIODLOCK_URL"
 _DOCTOR_HINT: Final = "run `aiodlock doctor` for details"
 HOLDERS_ENV_VAR: Final = "AIODLOCK_HOLDERS"
-"""The space-separated holder IDs of all enclosing `aiodlock run` commands."""
-# A comma separates URLs only if a scheme follows, because a URL may contain commas.
+"""The environment variable that lists the holder IDs of all enclosing `aiodlock run` commands.
+
+The IDs are separated by spaces.
+"""
+# A URL may contain commas, so a comma counts as a separator only if a URL scheme follows it.
 _URL_SEPARATOR: Final = re.compile(r"[\s,]+(?=[\w+]+://)|\s+")
 
 
 class HelpFormatter(argparse.RawDescriptionHelpFormatter):
-    """Show `-w, --wait SECONDS` as Python 3.13 does, and preserve paragraphs."""
+    """A help formatter that preserves paragraphs and shows each option's value only once.
+
+    For example, it prints `-w, --wait SECONDS`, which argparse does by default from Python 3.13.
+    """
 
     def _format_action_invocation(self, action: argparse.Action) -> str:
         if not action.option_strings or action.nargs == 0:
@@ -79,14 +85,20 @@ def parse_seconds(text: str) -> float:
 
 
 class _NoTracebackFormatter(logging.Formatter):
-    """Omit tracebacks: the errors come from the user's command or server, not from a bug."""
+    """A log formatter that omits tracebacks.
+
+    The logged errors come from the user's command or server, so a traceback would not help.
+    """
 
     def formatException(self, ei: object) -> str:  # noqa: N802 - overrides logging.Formatter
         return ""
 
 
 def configure_logging(args: argparse.Namespace) -> None:
-    """Log to stderr: warnings by default, info with `-v`, and only errors with `-q`."""
+    """Send log messages to stderr.
+
+    The log level is WARNING by default, INFO with `-v`, and ERROR with `-q`.
+    """
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(_NoTracebackFormatter("aiodlock: %(message)s"))
     logger = logging.getLogger("aiodlock")
@@ -97,15 +109,15 @@ def configure_logging(args: argparse.Namespace) -> None:
 
 
 def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379/0") -> list[str]:
-    """Return the URLs from `--url`, or else from the environment.
+    """Return the server URLs from `--url`, or from `AIODLOCK_URL` if `--url` is not given.
 
     Raises:
-        CommandError: No URL is given, or one is invalid.
+        CommandError: No URL is given, or a URL is invalid.
     """
     urls: list[str] = args.url or _split_urls(os.environ.get(_URL_ENV_VAR, ""))
     if not urls:
-        # There is no default URL. With a default of localhost, a machine that lacks the variable
-        # would silently lock on a different server than all the others.
+        # There is deliberately no default URL. If the default were localhost, a machine on which
+        # AIODLOCK_URL is not set would silently use a different lock server than the others.
         raise CommandError(
             f"no server URL: pass --url {example} or set AIODLOCK_URL",
             ExitCode.USAGE,
@@ -126,7 +138,7 @@ def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379
 def build_client(
     args: argparse.Namespace, *, ttl: float = 30.0, wait_timeout: float | None = None
 ) -> LockClient:
-    """Return a client for one server, or for a quorum if there are several URLs.
+    """Return a client for a single server, or a Redlock client if there are several URLs.
 
     Raises:
         CommandError: A URL or an option is invalid.
@@ -156,11 +168,11 @@ def build_client(
 
 
 async def detect_cluster(client: LockClient, *, prefix: str, ttl: float = 30.0) -> LockClient:
-    """Return a client for the whole cluster if `client` addresses one node of it, else `client`.
+    """Return a cluster client if the server is a Redis Cluster node. Otherwise, return `client`.
 
     Raises:
         ServerUnreachable, NotAllowedError: The server did not respond, or denied the login.
-        CommandError: The installed driver is too old for clusters.
+        CommandError: The installed version of redis-py is too old to use with a cluster.
     """
     try:
         factory = await client._factory.detect_cluster(timeout=REQUEST_TIMEOUT_S)  # noqa: SLF001
@@ -172,17 +184,17 @@ async def detect_cluster(client: LockClient, *, prefix: str, ttl: float = 30.0) 
 def create_client(
     factory: BackendFactory, *, prefix: str, ttl: float, request_timeout: float = REQUEST_TIMEOUT_S
 ) -> LockClient:
-    """Return a client that uses and owns `factory`."""
+    """Return a lock client that creates its backends with `factory` and takes ownership of it."""
     return LockClient(factory, prefix=prefix, ttl=ttl, request_timeout=request_timeout)
 
 
 def get_backend(locks: LockClient) -> Backend:
-    """Return the backend of `locks` for the running event loop."""
+    """Return the backend that the client `locks` uses in the running event loop."""
     return locks._get_runtime().backend  # noqa: SLF001
 
 
 def redact_url(url: str) -> str:
-    """Return `url` without its credentials and options, even if it is malformed."""
+    """Return `url` without its credentials and options, or a placeholder if it cannot be parsed."""
     try:
         return redact_redis_url(url) if is_redis_url(url) else create_factory(url).address
     except ValueError:
@@ -190,12 +202,13 @@ def redact_url(url: str) -> str:
 
 
 def check_not_nested(name: str, holders: Iterable[str | None]) -> None:
-    """Check that no enclosing `aiodlock run` is among the `holders` of the lock.
+    """Check that the lock is not held by an `aiodlock run` command that started this process.
 
-    Compares holders, not names, because the same name may refer to another server or prefix.
+    The check compares holder IDs instead of lock names, because the enclosing command may hold a
+    lock of the same name on another server or under another prefix.
 
     Raises:
-        CommandError: Waiting for the lock would deadlock.
+        CommandError: An enclosing `aiodlock run` holds the lock, so waiting would deadlock.
     """
     if not set(os.environ.get(HOLDERS_ENV_VAR, "").split()).isdisjoint(holders):
         raise CommandError(
@@ -209,7 +222,7 @@ def to_command_error(error: LockError, urls: Sequence[str]) -> CommandError:
     """Translate an unexpected `LockError` into a message and an exit code."""
     if isinstance(error, WrongLockTypeError):
         return CommandError(f"{error}; run `aiodlock show` for details", ExitCode.SOFTWARE)
-    # A quorum error already names the nodes.
+    # The message of a `QuorumError` already contains the node addresses, so do not repeat them.
     location = "" if isinstance(error, QuorumError) else f"{', '.join(map(redact_url, urls))}: "
     if isinstance(error, ServerUnreachable):
         return CommandError(f"{location}{error}; {_DOCTOR_HINT}", ExitCode.UNREACHABLE)

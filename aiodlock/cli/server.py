@@ -35,7 +35,7 @@ def _run(args: argparse.Namespace) -> NoReturn:
     if not 1 <= args.port <= 65535:
         args.parser.error(f"--port must be between 1 and 65535, got {args.port}")
     _check_port(args.port)
-    # Imported here because it loads pytest, which would slow down every other command.
+    # `aiodlock.testing` loads pytest, so a top-level import would slow down every other command.
     from aiodlock.testing import lock_server
 
     with _exit_on_signals(), ExitStack() as stack:
@@ -50,7 +50,9 @@ def _run(args: argparse.Namespace) -> NoReturn:
 
 
 def _check_port(port: int) -> None:
-    # The launcher would mistake a password-protected Redis on this port for its own server.
+    # Check the port before starting the server. If a password-protected Redis were already
+    # listening on it, `lock_server()` would mistake that Redis for the server that it had just
+    # started.
     try:
         socket.create_server(("127.0.0.1", port)).close()
     except OSError as error:
@@ -62,7 +64,7 @@ def _check_port(port: int) -> None:
 @contextmanager
 def _exit_on_signals() -> Iterator[None]:
     """Turn SIGINT, SIGTERM and SIGHUP into `SystemExit(0)`, so that cleanup code runs."""
-    # Signals that are already ignored, as under nohup, stay ignored.
+    # Do not install a handler for a signal that is already ignored, such as SIGHUP under nohup.
     previous_handlers = {
         signum: handler
         for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)

@@ -1,6 +1,6 @@
 """Terminal output: tables, durations and escaping of untrusted text.
 
-rich is imported on first use, so that commands without tables start quickly.
+The Rich library is imported on first use, so that commands that print no tables start quickly.
 """
 
 from __future__ import annotations
@@ -13,13 +13,14 @@ from typing import Final, TextIO
 
 _GAP: Final = 2
 _MIN_TRUNCATED_WIDTH: Final = 8
-# rich needs about a millisecond per row, and `ls --limit` allows 100,000 rows.
+# Rich needs about a millisecond to render a row, and `ls --limit` allows 100,000 rows. Tables with
+# more rows than this are formatted without Rich's layout, unless they need color or truncation.
 _MAX_RICH_ROWS: Final = 200
 _SHORT_ESCAPES: Final = {"\n": r"\n", "\r": r"\r", "\t": r"\t", "\x1b": r"\e", "\\": r"\\"}
 
 
 class CellStyle(StrEnum):
-    """The color of a table cell. The value is a rich style."""
+    """The color of a table cell. Each value is a style name of the Rich library."""
 
     PLAIN = ""
     GOOD = "green"
@@ -42,13 +43,15 @@ def format_table(
     columns: int | None = None,
     truncatable: Collection[int] = (),
 ) -> list[str]:
-    """Return the lines of a table: the header, a rule and the rows. Integers are right-aligned.
+    """Format a table, and return its lines: the header, a line of dashes and the rows.
+
+    Cells that contain an integer are right-aligned.
 
     Args:
         header: The column titles.
         rows: The cells of each row.
         use_color: Whether to color the cells according to their style.
-        columns: The width to fit the table into. By default, nothing is truncated.
+        columns: The available width in characters. By default, nothing is truncated.
         truncatable: The indexes of the columns that may be truncated with an ellipsis. The other
             columns keep their width, even if the table is then wider than `columns`.
     """
@@ -64,7 +67,8 @@ def format_table(
         return [_pad_row(line, widths) for line in (header, rule, *texts[1:])]
 
     def to_text(cell: TableCell) -> Text:
-        # In a plain string, rich would interpret "[b]" as markup and ":lock:" as an emoji.
+        # Use `Text`, because in a plain string Rich would interpret "[b]" as markup and ":lock:" as
+        # an emoji.
         justify: Final = "right" if cell.text.isdecimal() else "left"
         return Text(cell.text, cell.style, justify=justify, no_wrap=True)
 
@@ -74,7 +78,8 @@ def format_table(
             grid.add_column(min_width=min(width, _MIN_TRUNCATED_WIDTH))
         else:
             grid.add_column(min_width=width, no_wrap=True)
-    # Given less than the minimum, rich would hide some columns and truncate numbers.
+    # Never render the table narrower than this minimum width, because Rich would then hide some
+    # columns and truncate numbers.
     minimum = sum(column.min_width or 0 for column in grid.columns) + _GAP * (len(widths) - 1)
     grid.add_row(*(to_text(TableCell(title)) for title in header))
     grid.add_row(*(Text(dashes, overflow="crop", no_wrap=True) for dashes in rule))
@@ -112,7 +117,8 @@ def supports_color(stream: TextIO) -> bool:
 def escape_control_chars(text: str) -> str:
     """Escape control characters, invisible characters, and leading or trailing spaces.
 
-    Uses the shell's `$'...'` syntax, so that an escaped name can be passed to another command.
+    The escape sequences are those of the shell's `$'...'` syntax, so that users can copy an escaped
+    lock name into another command.
     """
     escaped = "".join(map(_escape_char, text))
     leading, trailing = (
@@ -125,7 +131,7 @@ def escape_control_chars(text: str) -> str:
 
 
 def quote_name(name: str) -> str:
-    """Return a lock name, escaped and in single quotes."""
+    """Return a lock name for display: in single quotes, with control characters escaped."""
     return f"'{escape_control_chars(name)}'"
 
 
@@ -145,11 +151,12 @@ def format_duration(seconds: float) -> str:
 def _escape_char(char: str) -> str:
     if char in _SHORT_ESCAPES:
         return _SHORT_ESCAPES[char]
-    # `isprintable()` is also false for bidirectional overrides and zero-width characters.
+    # `isprintable()` returns False for bidirectional overrides and zero-width characters, so those
+    # are escaped too.
     if char.isprintable():
         return char
     code = ord(char)
-    if 0xDC80 <= code <= 0xDCFF:  # A byte that is not valid UTF-8 (surrogateescape).
+    if 0xDC80 <= code <= 0xDCFF:  # Python's surrogate escape for a non-UTF-8 byte.
         return rf"\x{code - 0xDC00:02x}"
     if code < 0x80:
         return rf"\x{code:02x}"

@@ -59,7 +59,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 def _run(args: argparse.Namespace) -> int:
     configure_logging(args)
-    # Prompt between two event loops, because Ctrl-C would not interrupt the prompt inside one.
+    # Ctrl-C would not interrupt the confirmation prompt while an event loop is running. Therefore,
+    # fetch the lock's state in one event loop, prompt, and then break the leases in a second loop.
     report = asyncio.run(_fetch_report(args))
     require_lock_key(report)
     leases = _select_leases(report, args)
@@ -119,7 +120,7 @@ def _confirm(report: LockReport, args: argparse.Namespace) -> bool:
     # Prompt on stderr, so that stdout contains only the result.
     print(f"\nBreak {subject}? [y/N] ", end="", file=sys.stderr, flush=True)
     answer = sys.stdin.readline()
-    if not answer.endswith("\n"):  # Ctrl-D does not move the cursor to a new line.
+    if not answer.endswith("\n"):  # Ctrl-D ends the input without printing a newline.
         print(file=sys.stderr)
     return answer.strip().lower() in ("y", "yes")
 
@@ -157,9 +158,10 @@ def _print_json_result(broken: list[HolderRecord], report: LockReport) -> None:
 
 
 async def _break_lease(admin: AdminClient, name: str, lease: HolderRecord) -> bool:
-    """Break only the given lease. Return False if it had already ended."""
+    """Force-release `lease`, but no other lease. Return False if `lease` had already ended."""
     lock = admin.locks.lock(name) if lease.access is None else admin.locks.reader(name)
     if lease.fencing_token is not None:
         return await lock.break_lock(fencing_token=lease.fencing_token)
-    # Another library's lock has no fencing token, so identify it by its stored value.
+    # A lock that was acquired by another library has no fencing token, so identify the lease by the
+    # value that is stored in its key.
     return await lock._break_lease(lease.value)  # noqa: SLF001

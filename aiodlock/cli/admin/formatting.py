@@ -19,10 +19,10 @@ from aiodlock.cli.terminal import TableCell, escape_control_chars, format_durati
 
 LOCK_TABLE_HEADER: Final = ("name", "state", "holder", "ttl", "waiters", "wait", "fencing token")
 TRUNCATABLE_COLUMNS: Final = (LOCK_TABLE_HEADER.index("name"), LOCK_TABLE_HEADER.index("holder"))
-"""Columns that may be truncated. Numeric columns are not, because the result would mislead."""
-# Eight of a client ID's 32 digits are enough to distinguish clients and to search a log.
+"""The columns that may be truncated. Numeric columns are excluded, as a partial number misleads."""
+# A client ID has 32 hex digits. The first 8 are enough to tell clients apart and to search logs.
 _SHORT_ID_LENGTH: Final = 8
-_UNKNOWN_TYPE: Final = "unknown type"  # Returned by the Lua script if it cannot determine the type.
+_UNKNOWN_TYPE: Final = "unknown type"  # The Lua script returns this if it cannot read a key's type.
 _PARTITION_HEADER: Final = ("partition", "member", "items", "rebalancing")
 _KIND_BY_ACCESS: Final[dict[Access | None, str]] = {
     None: "lock",
@@ -42,14 +42,22 @@ class LockReport:
 
     @property
     def is_free(self) -> bool:
-        """Whether the lock has no holder, guard or live waiter, so it can be acquired."""
+        """Whether the lock could be acquired now.
+
+        This requires that the lock has no holder and no unexpired waiter, and that no open
+        PostgreSQL transaction guards it.
+        """
         snapshot = self.snapshot
         is_taken = snapshot.holders or snapshot.foreign_type or snapshot.undecided
         return not (is_taken or snapshot.guard_pids) and self.longest_wait is None
 
     @property
     def is_idle(self) -> bool:
-        """Whether no node has a holder, waiter, guard or foreign value for this lock."""
+        """Whether the lock is unused on every node, so that `ls` can omit it.
+
+        A lock is in use if it has a holder or a waiter, if a PostgreSQL transaction guards it, or
+        if its key contains data that is not a lock.
+        """
         votes = (vote for vote in self.snapshot.votes.values() if isinstance(vote, LockSnapshot))
         return not any(
             snapshot.holders or snapshot.foreign_type or snapshot.waiters or snapshot.guard_pids
@@ -63,12 +71,16 @@ class LockReport:
 
     @property
     def longest_wait(self) -> float | None:
-        """The seconds that the first live waiter has waited, or None if there is no live waiter."""
+        """How many seconds the first unexpired waiter has waited, or None if there is none."""
         return next((waiter.waited for waiter in self.snapshot.queue if waiter.ttl_left > 0), None)
 
     @property
     def permits(self) -> int | None:
-        """The lowest semaphore limit among the holders (or else the waiters), or None."""
+        """The number of permits of the semaphore, or None if the lock is not a semaphore.
+
+        If the holders specified different numbers, this is the lowest. If there are no holders, the
+        numbers that the waiters specified are used.
+        """
         owner_tokens = [record.owner_token for record in self.snapshot.holders]
         owner_tokens = owner_tokens or [waiter.token for waiter in self.snapshot.queue]
         limits = [
@@ -97,7 +109,7 @@ class LockReport:
 
 
 class PartitionAssignment(TypedDict):
-    """The items that one member of a partition group holds, and its quota."""
+    """The items that one member of a partition group holds, and how many it should hold."""
 
     partition: str
     holder: str
@@ -114,7 +126,8 @@ def print_status(args: argparse.Namespace, text: str) -> None:
 
 def print_json(value: dict[str, Any], *, indent: int | None = 2) -> None:
     """Print `value` to stdout as one JSON document."""
-    # Keep the default ASCII escaping, because a name may contain a lone surrogate.
+    # Keep the default `ensure_ascii=True`, because a lock name may contain a lone surrogate, which
+    # cannot be encoded as UTF-8.
     print(json.dumps(value, indent=indent), flush=True)
 
 
@@ -131,10 +144,10 @@ def require_valid_name(name: str) -> None:
 
 
 def require_lock_key(report: LockReport) -> None:
-    """Check that the lock's key does not hold a value of another type.
+    """Check that the lock's key does not contain other data, such as a Redis hash.
 
     Raises:
-        CommandError: The key is not a lock.
+        CommandError: The key contains data that is not a lock.
     """
     if report.snapshot.foreign_type:
         raise CommandError(
@@ -174,7 +187,7 @@ def describe_kind(report: LockReport) -> str:
 
 
 def format_report(report: LockReport, *, max_waiters: int | None = None) -> list[str]:
-    """Return the lines that `show` and `break` print, listing at most `max_waiters` waiters."""
+    """Return the lines that `show` and `break` print, with at most `max_waiters` waiters."""
     snapshot = report.snapshot
     is_held = snapshot.holders or snapshot.foreign_type or snapshot.guard_pids
     fields = [
@@ -254,7 +267,7 @@ def report_to_json(report: LockReport) -> dict[str, Any]:
 
 
 def full_report_to_json(report: LockReport) -> dict[str, Any]:
-    """Return the result of `show --json`, which adds the queue and the quorum nodes."""
+    """Return the output of `show --json`: the `ls --json` entry, plus waiters and quorum nodes."""
     queue = [
         {
             "holder": _format_waiter(waiter.token),
@@ -280,7 +293,8 @@ def format_holder(record: HolderRecord) -> str:
     """Return the holder ID for display, without the secret part of the owner token."""
     if tokens.parse_value(record.value):
         return tokens.parse_holder(record.owner_token)
-    # Another library's value may be its secret owner token, so show only the start.
+    # This lock was acquired by another library. The stored value may be that library's secret owner
+    # token, so show only the first 8 characters.
     length = len(record.value.encode(errors="surrogateescape"))
     return f"{record.value[:8]}... ({length} bytes)" if length > 8 else record.value
 
@@ -308,12 +322,12 @@ def _format_holder_column(report: LockReport) -> str:
 
 
 def _format_short_holders(snapshot: LockSnapshot) -> str:
-    """Return the abbreviated first holder and the number of other holders."""
+    """Return the shortened ID of the first holder, followed by the number of other holders."""
     return shorten_holder(format_holder(snapshot.holders[0])) + _format_extra_holders(snapshot)
 
 
 def shorten_holder(holder: str) -> str:
-    """Return a holder with an abbreviated client ID, escaped for the terminal."""
+    """Shorten the client ID within a holder ID, and escape the result for the terminal."""
     return escape_control_chars(tokens.shorten_holder(holder, _SHORT_ID_LENGTH))
 
 
@@ -424,9 +438,10 @@ def _holder_to_json(record: HolderRecord) -> dict[str, Any]:
 def build_assignments(
     group: LockReport, reports: Iterable[LockReport]
 ) -> list[PartitionAssignment]:
-    """Return the assignments of a partition group, using the item locks in `reports`.
+    """Return which items each member of a partition group holds, based on the locks in `reports`.
 
-    Members come first, from oldest to newest, followed by non-members that still hold items.
+    Members come first, from oldest to newest. They are followed by clients that are no longer
+    members but still hold items.
     """
     members, item_prefix = (
         [format_holder(record) for record in list_members_by_age(group.snapshot)],
@@ -442,7 +457,7 @@ def build_assignments(
             holder = format_holder(report.snapshot.holders[0])
             items_by_holder.setdefault(holder, []).append(report.name.removeprefix(item_prefix))
     count, quotas = sum(map(len, items_by_holder.values())), dict.fromkeys(items_by_holder, 0)
-    for rank, member in enumerate(members):  # One client may have joined several times.
+    for rank, member in enumerate(members):  # A client may be a member more than once.
         quotas[member] += compute_quota(count, len(members), rank)
     return [
         PartitionAssignment(
@@ -459,7 +474,7 @@ def build_assignments(
 def format_assignments(
     assignments: Sequence[PartitionAssignment], columns: int | None
 ) -> list[str]:
-    """Return the partition table and a blank line, or no lines if there are no assignments."""
+    """Return the partition table followed by a blank line, or `[]` if `assignments` is empty."""
     rows = [
         [
             TableCell(escape_control_chars(assignment["partition"])),

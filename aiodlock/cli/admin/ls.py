@@ -127,15 +127,17 @@ async def _watch(
     stopped: asyncio.Event,
     show: Callable[[LockListing, str], None],
 ) -> None:
-    """Show listings until `stopped` is set.
+    """Refresh and display the list of locks until `stopped` is set.
 
-    An outage is fatal only during the first query. Later, the last listing is shown with the error.
+    If the server is unreachable for the first query, the error is raised. If a later query cannot
+    reach the server, the previous list is displayed together with the error message.
     """
     listing, error_message = await list_locks(admin, args.pattern, limit=args.limit), ""
     elapsed = 0.0
     while not stopped.is_set():
         show(listing, error_message)
-        # Sleep at least as long as the scan took, to limit the load on a large keyspace.
+        # Sleep for at least as long as the last query took. This limits the load on a server that
+        # has many keys to scan.
         await asyncio.sleep(max(args.watch, elapsed))
         started_at = time.monotonic()
         try:
@@ -147,9 +149,10 @@ async def _watch(
 
 @contextlib.contextmanager
 def _stop_on_signal() -> Iterator[asyncio.Event]:
-    """Exit the block without an error on SIGINT or SIGTERM.
+    """Cancel the `with` block on SIGINT or SIGTERM, and suppress the resulting `CancelledError`.
 
-    Also sets the yielded event, because redis-py occasionally swallows cancellation on Python 3.11.
+    The signal also sets the yielded event. The caller must check this event, because redis-py
+    occasionally swallows cancellation on Python 3.11.
     """
     loop, task, stopped = asyncio.get_running_loop(), asyncio.current_task(), asyncio.Event()
     assert task is not None
@@ -171,7 +174,11 @@ def _stop_on_signal() -> Iterator[asyncio.Event]:
 
 @contextlib.contextmanager
 def _open_display(args: argparse.Namespace) -> Iterator[Callable[[LockListing, str], None]]:
-    """Yield a function that redraws a listing in a terminal, or appends it to other output."""
+    """Yield a function that displays a list of locks.
+
+    In a terminal, each call redraws the screen. With `--json`, or if stdout is a file or a pipe,
+    each call appends to the output.
+    """
     from rich.console import Console
     from rich.live import Live
     from rich.text import Text
@@ -197,19 +204,22 @@ def _open_display(args: argparse.Namespace) -> Iterator[Callable[[LockListing, s
         lines = _fit_to_screen(_format_heading(listing, error_message, args), listing, console.size)
         live.update(Text("\n".join(lines), no_wrap=True, overflow="ellipsis"), refresh=True)
 
-    # With FORCE_COLOR set, rich considers even a pipe interactive.
+    # Check `isatty()` too, because Rich treats even a pipe as interactive if FORCE_COLOR is set.
     if args.json or not (sys.stdout.isatty() and console.is_interactive):
         yield append
         return
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="replace")  # Not every encoding has rich's ellipsis.
+        sys.stdout.reconfigure(errors="replace")  # Some encodings lack the ellipsis character.
     with live:
-        console.show_cursor()  # Otherwise Ctrl-Z would leave the shell without a cursor.
+        console.show_cursor()  # Rich hides the cursor, and it would stay hidden after Ctrl-Z.
         yield redraw
 
 
 def _fit_to_screen(heading: list[str], listing: LockListing, size: ConsoleDimensions) -> list[str]:
-    """Return the lines that fit on the screen. Skips formatting rows far beyond its end."""
+    """Return as many lines of the heading and the listing as fit on the screen.
+
+    To save time, at most one screenful of rows is formatted for each table.
+    """
     lines = heading + _format_listing(listing, size.width, size.height)
     if len(lines) <= size.height:
         return lines

@@ -29,12 +29,12 @@ _MAX_PARTITION_ITEMS: Final = 100_000
 
 @dataclass(frozen=True, slots=True)
 class LockListing:
-    """The locks that are held or waited for, sorted by name.
+    """The locks that are held or have waiters, sorted by name.
 
     Attributes:
         reports: The state of each lock.
-        is_complete: Whether all matching locks fit within the limit.
-        unreachable: The error of each node that could not be listed.
+        is_complete: False if more locks matched than the limit allowed.
+        unreachable: The error message for each node whose locks could not be listed.
         assignments: The members and items of each listed partition group.
     """
 
@@ -65,7 +65,10 @@ class AdminClient:
         return LockReport(name, backend.key_for(name), snapshot._replace(votes=votes))
 
     async def fetch_listing(self, pattern: str, limit: int) -> LockListing:
-        """Return the state of up to `limit` matching locks. Raises like `fetch_report()`."""
+        """Return the state of up to `limit` locks whose names match `pattern`.
+
+        Raises the same errors as `fetch_report()`.
+        """
         with self._translate_errors(pattern):
             names, is_truncated, errors = await get_backend(self.locks).list_names(
                 pattern, limit=limit, timeout=self._timeout
@@ -82,7 +85,8 @@ class AdminClient:
 
     @property
     def _timeout(self) -> float:
-        # In a cluster, fetching the slot map from an unresponsive node may use up one timeout.
+        # A single URL may refer to a Redis Cluster. Allow twice the timeout in that case, because
+        # the client may spend one full timeout asking an unresponsive node for the slot map.
         return REQUEST_TIMEOUT_S if len(self.addresses) > 1 else 2 * REQUEST_TIMEOUT_S
 
     @contextmanager
@@ -101,10 +105,10 @@ class AdminClient:
 
 @asynccontextmanager
 async def open_admin_client(args: argparse.Namespace) -> AsyncIterator[AdminClient]:
-    """Connect to the servers given by the options for the duration of the block.
+    """Yield a client for the servers in the command-line options, and close it afterwards.
 
     Raises:
-        CommandError: The options are invalid, or the block raised a `LockError`.
+        CommandError: The options are invalid, or the `async with` block raised a `LockError`.
     """
     urls = get_urls(args)
     try:
@@ -129,7 +133,8 @@ async def list_locks(admin: AdminClient, pattern: str, *, limit: int) -> LockLis
     assignments: list[PartitionAssignment] = []
     for group in (report for report in listing.reports if report.is_partition_group):
         group_listing = listing
-        # A pattern that matches the group and ends with a star also matches all of its items.
+        # The lock of each item is named "GROUP:ITEM". If the pattern matched the group and ends
+        # with "*", a complete listing already includes these locks. Otherwise, fetch them.
         if not (listing.is_complete and pattern.endswith("*")):
             group_listing = await admin.fetch_listing(
                 f"{glob.escape(group.name)}:*", _MAX_PARTITION_ITEMS

@@ -33,7 +33,7 @@ from aiodlock.cli.options import (
 from aiodlock.cli.terminal import format_duration, quote_name
 
 _MAX_OUTAGE_S: Final = 30.0
-"""The longest outage that `wait` tolerates. Long enough for a typical failover."""
+"""How long `wait` keeps retrying an unreachable server. This covers a typical failover."""
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -61,10 +61,13 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 
 def compute_poll_delay(report: LockReport | None) -> float:
-    """Return the seconds until the next poll. `report` is None if the server is unreachable.
+    """Return the number of seconds to sleep before the next poll.
 
-    The delay shrinks as the lease nears expiry. It is at most 2 s, because the holder may release
-    the lock at any time.
+    The delay gets shorter as the holder's lease approaches its expiry. The delay is at most 2 s,
+    because the holder may release the lock at any time.
+
+    Args:
+        report: The latest state of the lock, or None if the server is unreachable.
     """
     if report is None:
         return 0.5
@@ -98,7 +101,7 @@ class _LockPoller:
         self._args = args
         self._deadline = float("inf") if args.wait is None else started_at + args.wait
         self._last_reply_at = started_at
-        self._reported_owner: str | None = None  # The owner token that was last reported.
+        self._reported_owner: str | None = None  # The last reported holder's owner token.
         self._has_warned = False
 
     async def wait_until_free(self) -> LockReport:
@@ -107,7 +110,8 @@ class _LockPoller:
         Raises:
             CommandError: The key is not a lock, or an enclosing `aiodlock run` holds the lock.
         """
-        # `_poll()` also ends this loop, by raising after an outage of `_MAX_OUTAGE_S`.
+        # Even without a deadline, an outage cannot keep this loop running forever. `_poll()` raises
+        # an error once the server has been unreachable for `_MAX_OUTAGE_S`.
         while True:
             report = await self._poll()
             now = time.monotonic()
@@ -122,7 +126,7 @@ class _LockPoller:
             await asyncio.sleep(min(compute_poll_delay(report), max(0.0, self._deadline - now)))
 
     async def _poll(self) -> LockReport | None:
-        """Return the lock's state, or None if the server is unreachable and a retry is allowed."""
+        """Return the lock's state, or None if the server is unreachable and polling continues."""
         try:
             if self._admin is None:
                 self._admin = await self._stack.enter_async_context(open_admin_client(self._args))
@@ -144,7 +148,7 @@ class _LockPoller:
         return report
 
     def _report_progress(self, report: LockReport) -> None:
-        """Print the initial state, and log later changes of holder at the info level."""
+        """Print the lock's state on the first call. Later, log at INFO if the holder changes."""
         owner = report.snapshot.holders[0].owner_token if report.snapshot.holders else ""
         if self._reported_owner is None:
             print_status(

@@ -1,4 +1,4 @@
-"""`aiodlock demo`: options and exit code."""
+"""`aiodlock demo`: parse the options, start a server if needed, and run the demo."""
 
 from __future__ import annotations
 
@@ -48,14 +48,14 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 def _run(args: argparse.Namespace) -> int:
     if not 10 <= args.seconds <= 600:  # Also rejects NaN.
         args.parser.error("--seconds must be from 10 to 600")
-    # Imported here because they load much of redis-py, which slows down the other commands.
+    # These modules load much of redis-py, so a top-level import would slow down the other commands.
     from aiodlock.cli.demo.scenario import run_demo
     from aiodlock.testing import lock_server, postgres_server
 
     start_server = postgres_server if args.store == "postgres" else lock_server
     with ExitStack() as stack:
-        # Turn SIGTERM into an exception, so that the server's files and the demo's keys are
-        # removed.
+        # Raise `SystemExit` on SIGTERM, so that the cleanup code removes the embedded server's
+        # files and the demo's keys.
         previous_handler = signal.signal(signal.SIGTERM, lambda signum, _: sys.exit(128 + signum))
         stack.callback(signal.signal, signal.SIGTERM, previous_handler)
         try:

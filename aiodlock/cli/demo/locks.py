@@ -22,13 +22,16 @@ LOCK_DESCRIPTIONS: Final = {
 }
 """The explanation that is printed for each lock after the results."""
 SQL_LOCK_NAMES: Final = ("INSERT, no expiry", "expiry, plain DELETE", "aiodlock")
-"""The names of the equivalent locks on PostgreSQL."""
+"""The names of the three locks when the demo runs on PostgreSQL."""
 
 
 def create_lock(
     name: str, url: str, prefix: str
 ) -> Callable[[], AbstractAsyncContextManager[Lease | None]]:
-    """Return a context manager factory for a name in `LOCK_DESCRIPTIONS` or `SQL_LOCK_NAMES`."""
+    """Return a function that creates an async context manager for holding the lock `name`.
+
+    `name` selects the implementation, and must be in `LOCK_DESCRIPTIONS` or `SQL_LOCK_NAMES`.
+    """
     if name == "aiodlock":
         return partial(LockClient.from_url(url, prefix=prefix).lock, name, ttl=TTL_S)
     ttl_ms = None if name.endswith("no expiry") else round(TTL_S * 1000)

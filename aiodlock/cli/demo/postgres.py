@@ -15,10 +15,14 @@ from aiodlock.cli.postgres import execute_sql
 
 @contextmanager
 def prepare_database(url: str, prefix: str) -> Iterator[str]:
-    """Create a table named `prefix` for the block, and yield the server's name and version."""
+    """Create a table for the naive locks, and yield the server's name and version.
+
+    `prefix` is used as the table name. On exit, the table is dropped and the demo's rows are
+    deleted from aiodlock's tables.
+    """
     version = execute_sql(
         url,
-        "SELECT FROM aiodlock_lease LIMIT 0;"  # Fails early if setup has not been run.
+        "SELECT FROM aiodlock_lease LIMIT 0;"  # Fails if aiodlock's tables do not exist.
         f'CREATE TABLE "{prefix}" (name text PRIMARY KEY, ends timestamptz)',
     )
     try:

@@ -1,4 +1,8 @@
-"""Run competing processes under each lock, kill a holder, and report overlaps and recovery."""
+"""The demo scenario, which is repeated for each lock implementation.
+
+Several processes compete for the lock, and one is killed while holding it. The demo reports whether
+two processes ever held the lock at once, and how soon work resumed after the kill.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +37,8 @@ NS_PER_S: Final = 1_000_000_000
 _WORKER_COUNT: Final = 4
 _LONG_JOB_S: Final = 1.5 * TTL_S
 _KILL_AFTER_S: Final = 0.3
-_OBSERVATION_S: Final = 2 * TTL_S  # Covers one long job, or the TTL of a killed holder.
-_PHASE_TIMEOUT_S: Final = 60.0  # For each phase; only a demo that is stuck should reach it.
+_OBSERVATION_S: Final = 2 * TTL_S  # Long enough for a long job to end or a lease to expire.
+_PHASE_TIMEOUT_S: Final = 60.0  # A phase of the demo takes this long only if it is stuck.
 
 
 def run_demo(url: str, seconds: float) -> bool:
@@ -75,7 +79,7 @@ def run_demo(url: str, seconds: float) -> bool:
 
 @contextmanager
 def _show_progress(total: int) -> Iterator[Progress]:
-    """Yield a progress display with one task. It is visible only in a terminal."""
+    """Yield a progress bar, which is displayed only if stdout is a terminal."""
     progress = Progress(
         "{task.description}",
         BarColumn(bar_width=24),
@@ -90,7 +94,8 @@ def _show_progress(total: int) -> Iterator[Progress]:
         yield progress
         return
     with progress:
-        progress.console.show_cursor()  # Otherwise Ctrl-Z would leave the shell without a cursor.
+        # Rich hides the cursor, and it would stay hidden after Ctrl-Z.
+        progress.console.show_cursor()
         yield progress
 
 
@@ -116,7 +121,7 @@ def _prepare_redis(url: str, prefix: str) -> Iterator[str]:
 def _run_scenario(
     lock: str, url: str, prefix: str, seconds: float, progress: Progress
 ) -> list[Interval]:
-    """Run the workers under `lock` for about `seconds`, and return when each one held it."""
+    """Run the workers with `lock` for about `seconds`, and return the periods when it was held."""
     pool = _WorkerPool(lock, url, prefix, progress)
     try:
         pool.run_until(lambda: len({interval.worker for interval in pool.history}) == _WORKER_COUNT)
@@ -131,7 +136,8 @@ def _run_scenario(
             max(1, int(seconds / _OBSERVATION_S) - 1),
             _start_timer(seconds + _PHASE_TIMEOUT_S),
         )
-        # A busy machine may need more rounds than planned.
+        # On a busy machine, the planned rounds may not be enough to show how the lock behaves. In
+        # that case, keep running rounds until the result is clear or the timeout expires.
         while planned_rounds > 0 or not (_is_conclusive(lock, pool.history) or has_timed_out()):
             pool.assign(1, DemoJob(_LONG_JOB_S))
             pool.run_until(_start_timer(_OBSERVATION_S))
@@ -143,7 +149,8 @@ def _run_scenario(
             f" overlaps: {overlap_count}"
         )
     finally:
-        # Kill the workers, because a clean exit would hand off the lock once more.
+        # Kill the workers instead of stopping them cleanly. A worker that exits cleanly would
+        # release the lock, and another worker would acquire it after the measurement has ended.
         for index in range(_WORKER_COUNT):
             pool.kill(index)
     return pool.history
@@ -196,12 +203,12 @@ class _WorkerPool:
         self._workers[index][1].send(job)
 
     def kill(self, index: int) -> None:
-        """Kill a worker and record its remaining messages."""
+        """Kill a worker, and process any messages that it sent before it died."""
         self._workers[index][0].kill()
         self._workers[index][0].join()
         with suppress(CommandError):
             self._read_messages(index)
-        if index in self._holders:  # The acquisition is the worker's last known step.
+        if index in self._holders:  # The worker died mid-job, so its end time is unknown.
             self._record_release(index, self._holders[index][0])
 
     def _read_messages(self, index: int) -> None:
@@ -229,7 +236,7 @@ class _WorkerPool:
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """The period from a worker's acquisition until it finished its job or was killed.
+    """A period during which a worker held the lock, until it finished its job or was killed.
 
     Timestamps come from the monotonic clock, which all processes on a machine share.
     """
@@ -256,7 +263,10 @@ def find_overlaps(history: Iterable[Interval]) -> list[tuple[Interval, Interval]
 
 
 def find_out_of_order(history: Iterable[Interval]) -> list[tuple[Interval, Interval]]:
-    """Return consecutive intervals whose fencing tokens do not increase. None counts as 0."""
+    """Return the pairs of consecutive intervals in which the fencing token did not increase.
+
+    A missing fencing token counts as 0.
+    """
     return [
         (earlier, later)
         for earlier, later in pairwise(sorted(history, key=attrgetter("enter_ns")))
@@ -296,13 +306,14 @@ def is_expected_outcome(
 ) -> bool:
     """Return whether both naive locks failed and aiodlock passed.
 
-    The naive locks are the control: if the checks miss their failures, a pass proves nothing.
+    The naive locks are known to be faulty. If the demo does not detect their failures, then a good
+    result for aiodlock proves nothing.
     """
     controls_failed = no_expiry_row[3].style is unchecked_row[2].style is CellStyle.BAD
     return controls_failed and all(cell.style is CellStyle.GOOD for cell in aiodlock_row[2:])
 
 
 def _print_paragraph(text: str, bullet: str = "") -> None:
-    """Print `text`, wrapped. While the progress bar is visible, rich puts it above the bar."""
+    """Print `text` wrapped to 79 columns. If the progress bar is visible, print above it."""
     indent = " " * len(bullet)
     print(textwrap.fill(text, 79, initial_indent=bullet, subsequent_indent=indent), flush=True)

@@ -20,23 +20,30 @@ if TYPE_CHECKING:
     from multiprocessing.connection import Connection
 
 SHORT_JOB_S: Final = 0.01
-_JOB_INTERVAL_S: Final = 0.005  # Gives the other workers a chance to acquire the lock.
+_JOB_INTERVAL_S: Final = 0.005  # This pause lets the other workers acquire the lock.
 _STEP_S: Final = 0.05
 
 
 class DemoJob(NamedTuple):
-    """Work to do under the lock. After a fatal job the worker is killed, still holding the lock."""
+    """A job that a worker runs while holding the lock.
+
+    If `is_fatal` is true, the worker kills itself after the job, without releasing the lock.
+    """
 
     seconds: float
     is_fatal: bool = False
 
 
 def run_worker(lock: str, url: str, prefix: str, pipe: Connection) -> None:
-    """Run jobs until killed.
+    """Run jobs under the lock until this process is killed.
 
-    The parent sends jobs through `pipe`. The worker sends `(time, fencing token)` when a job
-    starts, the time when it ends, `("killed", time)` before it kills itself, a `LostReason` if it
-    loses its lease, and a string if it crashes.
+    The parent process sends jobs through `pipe`. The worker sends these messages back:
+
+    - `(time, fencing token)` when a job starts.
+    - The time when a job ends.
+    - `("killed", time)` just before the worker kills itself.
+    - A `LostReason` if the worker loses its lease.
+    - An error message if the worker crashes.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C.
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -64,10 +71,10 @@ async def _run_jobs(name: str, url: str, prefix: str, pipe: Connection) -> None:
 
 
 async def _run_job(job: DemoJob, lease: Lease | None, pipe: Connection) -> None:
-    """Work in short steps, and report the times of the first and the last step.
+    """Simulate a job as a series of short steps, and send its start and end times to the parent.
 
-    The lease is checked for each step, as the guides recommend, so a worker that was paused past
-    its TTL takes no further step.
+    The worker checks the lease before each step, as the documentation recommends. A worker that was
+    paused for longer than the TTL therefore stops instead of working without the lock.
     """
 
     def take_step() -> int:
@@ -83,9 +90,10 @@ async def _run_job(job: DemoJob, lease: Lease | None, pipe: Connection) -> None:
             await asyncio.sleep(min(job.seconds, _STEP_S))
             last_ns = take_step()
         if job.is_fatal:
-            # A signal from the parent process could arrive after the lock has been released.
+            # The worker kills itself, because a signal from the parent process could arrive too
+            # late, after the lock has been released.
             pipe.send(("killed", last_ns))
-            # Windows has no SIGKILL, but there SIGTERM ends a process just as abruptly.
+            # Windows has no SIGKILL. On Windows, SIGTERM ends a process just as abruptly.
             os.kill(os.getpid(), getattr(signal, "SIGKILL", signal.SIGTERM))
     finally:
         pipe.send(last_ns)

@@ -31,11 +31,11 @@ class FindingKind:
     """A type of finding.
 
     Attributes:
-        id: The identifier, which is also its heading in the documentation. For a check that
-            passed, this is the name of the check.
-        check: The check that reports it.
-        why: The effect on locks, or "" for a check that passed.
-        remedy: How to fix it.
+        id: The ID of the finding, which is also its heading in the documentation. For a check that
+            passed, the ID is the name of the check.
+        check: The name of the check that reports this finding.
+        why: An explanation of how the problem affects locks, or "" for a check that passed.
+        remedy: Instructions for fixing the problem.
     """
 
     id: str
@@ -55,7 +55,10 @@ class Finding:
 
 
 def build_findings(observations: Iterable[Observation], default_address: str = "") -> list[Finding]:
-    """Look up the kind of each observation, and fill in missing addresses."""
+    """Convert a backend's observations to findings.
+
+    An observation that has no server address is given `default_address`.
+    """
     return [
         Finding(FINDING_KINDS[finding_id], text, default_address if address is None else address)
         for finding_id, text, address in observations
@@ -75,7 +78,7 @@ CHECKS: Final = (
 
 
 def _load_catalog() -> dict[str, FindingKind]:
-    """Return all finding kinds by ID, including an OK kind for each check."""
+    """Return all finding kinds by ID. For each check, add a kind that means the check passed."""
     folders = (resources.files(__package__), *resources.files("aiodlock._backends").iterdir())
     files = [folder / "diagnostics.toml" for folder in folders]
     text = "".join(file.read_text("utf-8") for file in files if file.is_file())

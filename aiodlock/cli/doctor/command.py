@@ -20,7 +20,8 @@ from aiodlock.cli import options
 from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.terminal import supports_color
 
-# These modules are imported on use, so that other commands do not load the catalog.
+# These modules are imported inside the functions that use them, so that other commands do not spend
+# time loading the `diagnostics.toml` files.
 if TYPE_CHECKING:
     from aiodlock._backends.diagnostics import DiagnosticsConfig
     from aiodlock.cli.doctor.catalog import Finding
@@ -97,7 +98,11 @@ async def run_diagnostics(
 
 
 def compute_exit_code(findings: Sequence[Finding], *, is_reachable: bool) -> int:
-    """Return 1 for a warning and 2 for a danger, as monitoring plugins do, or 69 if unreachable."""
+    """Return the exit code of `doctor`.
+
+    The code is 69 if the server is unreachable. Otherwise, it follows the Nagios plugin convention:
+    2 if any finding has the severity `danger`, 1 if any is a `warning`, and 0 if neither applies.
+    """
     from aiodlock.cli.doctor.catalog import Severity, get_worst_severity
 
     if not is_reachable:
@@ -106,7 +111,10 @@ def compute_exit_code(findings: Sequence[Finding], *, is_reachable: bool) -> int
 
 
 async def _diagnose(locks: LockClient, config: DiagnosticsConfig) -> Diagnosis:
-    """Run the backend's checks and measure latency. Errors are reported as observations."""
+    """Run the backend's checks and measure latency.
+
+    Connection and permission errors are included in the result instead of being raised.
+    """
     from aiodlock._backends.diagnostics import classify_latency
 
     observations: list[Observation] = []
@@ -128,7 +136,7 @@ async def _diagnose(locks: LockClient, config: DiagnosticsConfig) -> Diagnosis:
 
 
 async def _measure_acquire_latencies(locks: LockClient) -> list[float]:
-    """Time several acquisitions of a lock with a random name."""
+    """Acquire a lock with a random name several times, and return each latency in seconds."""
     lock = locks.lock(f"doctor:{secrets.token_hex(8)}", wait_timeout=0)
     latencies_s: list[float] = []
     deadline = clock.now() + _SAMPLING_TIMEOUT_S

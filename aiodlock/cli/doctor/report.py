@@ -26,7 +26,7 @@ _STYLES: Final = {
 
 
 def format_text(findings: Sequence[Finding], config: DiagnosticsConfig, *, use_color: bool) -> str:
-    """Return a table per server, an explanation of each kind of problem, and a summary."""
+    """Format the report as text: a table for each server, then explanations and a summary."""
     width = max(_MIN_WIDTH, min(shutil.get_terminal_size((80, 24)).columns - 1, _MAX_WIDTH))
     lines: list[str] = []
     addresses = _deduplicate(finding.address for finding in findings)

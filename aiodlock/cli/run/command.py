@@ -1,4 +1,4 @@
-"""`aiodlock run`: run a command under a lock, like `flock` across machines."""
+"""`aiodlock run`: run a command while holding a lock, like a distributed version of `flock`."""
 
 from __future__ import annotations
 
@@ -208,7 +208,8 @@ async def _run_async(command: list[str], client: LockClient, args: argparse.Name
     from aiodlock.cli.run.supervisor import run_locked, run_periodically
 
     urls = get_urls(args)
-    # A caller that is willing to wait for the lock also waits for the server.
+    # If the user is willing to wait for the lock, do not fail here when the server is unreachable.
+    # The acquisition will keep retrying until the server responds or the wait times out.
     should_wait_for_server = args.wait is None or args.wait > REQUEST_TIMEOUT_S
     try:
         with suppress(*[ServerUnreachable] * should_wait_for_server):
@@ -225,7 +226,7 @@ async def _run_async(command: list[str], client: LockClient, args: argparse.Name
 
 def _parse_command(args: argparse.Namespace) -> list[str]:
     command: list[str] = args.command
-    # Some Python versions leave the separator in the arguments.
+    # In some Python versions, argparse leaves the "--" separator in the arguments.
     if command[:1] == ["--"]:
         command = command[1:]
     # An empty command usually comes from an unset shell variable.
@@ -252,7 +253,7 @@ def _build_job(
     async def noop(lease: Lease) -> None: ...
 
     run = functools.partial(client.run, args.name, every=args.every, max_hold=args.max_hold)
-    run(noop).close()  # Validate the arguments without running the job.
+    run(noop).close()  # Validate the arguments, then discard the coroutine unstarted.
     return run
 
 

@@ -1,12 +1,14 @@
-"""A helper process that kills the command if `aiodlock run` dies.
+"""The monitor, a helper process that kills the command if `aiodlock run` dies.
 
-The monitor starts before the command, with all signals blocked, and leads the process group that
-the command joins. Its stdin is a private pipe from `aiodlock run`, which writes the command's PID.
-The pipe reaches EOF when `aiodlock run` exits for any reason. If the command exits normally, the
-monitor is killed before the command's PID can be reused.
+The monitor starts before the command, with all signals blocked. It leads the process group that the
+command joins.
 
-This script does not import aiodlock, so it needs only about 4 MB of memory and 20 ms of CPU time
-at startup.
+The monitor's stdin is a private pipe, to which `aiodlock run` writes the command's PID. When
+`aiodlock run` exits for any reason, the pipe reaches EOF and the monitor kills the command. If the
+command exits normally, `aiodlock run` kills the monitor before the command's PID can be reused.
+
+This script does not import aiodlock, so it needs only about 4 MB of memory and 20 ms of CPU time at
+startup.
 """
 
 import contextlib
@@ -25,7 +27,7 @@ def main() -> None:
 
 
 def kill_command(pid: int) -> None:
-    """Send SIGKILL to `pid`, or to its whole process group if it has started its own."""
+    """Send SIGKILL to the process `pid`. If it leads a process group, kill the whole group."""
     kill = os.killpg if os.getpgid(pid) == pid else os.kill
     kill(pid, signal.SIGKILL)
 

@@ -1,4 +1,4 @@
-"""Run a command in its own process group, forward signals to it, and kill it on exit."""
+"""Run a command in its own process group, forward signals to it, and kill it if aiodlock exits."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ from aiodlock.cli.run.signals import (
 
 _SHELL: Final = "/bin/sh"
 _MONITOR_SCRIPT: Final = str(Path(__file__).with_name("parent_monitor.py"))
-# Python ignores these signals, and the command must not inherit that setting.
+# Python ignores these signals at startup. Restore their default behavior for the command, which
+# would otherwise ignore them too.
 _SIGNALS_TO_RESET: Final = (Signals.SIGPIPE, Signals.SIGXFSZ)
 _HANDLED_SIGNALS: Final = (*CHILD_STATE_SIGNALS, Signals.SIGTSTP, Signals.SIGWINCH)
 _TERMINATING_SIGNALS: Final = (Signals.SIGHUP, Signals.SIGTERM)
@@ -42,10 +43,11 @@ async def spawn_child(
     signal_handler: SignalHandler,
     can_resume: Callable[[], bool],
 ) -> AsyncIterator[ChildProcess]:
-    """Start `command` in a new process group, and make sure that it has exited after the block.
+    """Start `command` in a new process group, and yield its `ChildProcess`.
 
-    The command is killed if it is still running when the block exits, or if this process dies.
-    Signals received by `signal_handler` are forwarded to it. A stopped command is resumed only if
+    The command is killed if it is still running when the `async with` block exits, or if this
+    process dies. The block does not exit until the command has ended. Signals that `signal_handler`
+    receives are forwarded to the command. If the command is suspended, it is resumed only if
     `can_resume()` returns True.
 
     Raises:
@@ -60,7 +62,7 @@ async def spawn_child(
                 command, environment, monitor, terminal, signal_handler, can_resume
             )
         except OSError as error:
-            # As in a shell, a script whose interpreter is missing also counts as not found.
+            # Like a shell, report "not found" also for a script whose interpreter is missing.
             is_missing = isinstance(error, FileNotFoundError)
             exit_code = ExitCode.NOT_FOUND if is_missing else ExitCode.NOT_EXECUTABLE
             raise CommandError(f"{command[0]}: {error.strerror}", exit_code) from None
@@ -74,9 +76,9 @@ async def spawn_child(
 
 
 class ParentMonitor:
-    """Manages the process that kills the command if this process dies.
+    """Starts and stops the monitor, a helper process that kills the command if this process dies.
 
-    The monitor's PID is also the ID of the command's process group.
+    The monitor leads the process group that the command joins, so its PID is also the group ID.
     """
 
     def __enter__(self) -> Self:
@@ -86,7 +88,8 @@ class ParentMonitor:
                 sys.executable,
                 [sys.executable, "-I", "-S", _MONITOR_SCRIPT],
                 {key: value for key, value in os.environ.items() if key != "AIODLOCK_URL"},
-                # Do not inherit stdout, because its reader waits until every writer closes it.
+                # The monitor must not inherit stdout. If stdout is a pipe, the reading process does
+                # not see EOF until every process has closed the pipe.
                 file_actions=[
                     (os.POSIX_SPAWN_DUP2, read_end, 0),
                     (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
@@ -108,13 +111,20 @@ class ParentMonitor:
         os.close(self._pipe)
 
     def watch(self, pid: int) -> None:
-        """Send the command's PID to the monitor, in case the command leaves the process group."""
+        """Send the command's PID to the monitor.
+
+        The monitor needs the PID to kill a command that has moved to another process group.
+        """
         with contextlib.suppress(BrokenPipeError):  # The monitor was killed.
             os.write(self._pipe, b"%d" % pid)
 
 
 class ChildProcess:
-    """The command's process. As in a shell, `exit_status` is 128 + n after signal n."""
+    """The process that runs the user's command.
+
+    `exit_status` is a future for the exit code. If signal n killed the command, the exit code is
+    128 + n, as in a shell.
+    """
 
     def __init__(
         self,
@@ -147,7 +157,8 @@ class ChildProcess:
         except OSError as error:
             if error.errno != errno.ENOEXEC or command[0] == _SHELL:
                 raise
-            # Run a script without a `#!` line in the shell, as execvp() and flock do.
+            # The file may be a script without a `#!` line. Run it with /bin/sh, as execvp() and
+            # flock do.
             script = shutil.which(command[0]) or command[0]
             return self._spawn([_SHELL, script, *command[1:]], environment)
 
@@ -165,17 +176,22 @@ class ChildProcess:
         self._send_signal(Signals.SIGTERM)
 
     def kill(self) -> None:
-        """Send SIGKILL to the command and its process group, including the monitor."""
+        """Send SIGKILL to the command and its process group, which includes the monitor."""
         self._is_monitored = False
         if not self.exit_status.done():
-            with contextlib.suppress(OSError):  # The command may run as another user, under sudo.
+            # This fails if the command runs as another user (sudo).
+            with contextlib.suppress(OSError):
                 kill_command(self._pid)
         os.killpg(self._pgid, signal.SIGKILL)
 
     def _send_signal(self, signum: Signals) -> None:
-        """Send a signal to the command, and to its group unless in `PROCESS_ONLY_SIGNALS`."""
-        # A stopped process handles a terminating signal only once it is resumed, so also send
-        # SIGCONT, as shells and init systems do.
+        """Send a signal to the command's process group.
+
+        Signals in `PROCESS_ONLY_SIGNALS` are meant for the command alone, so they are not sent to
+        the group that it shares with the monitor.
+        """
+        # A suspended process cannot handle SIGTERM or SIGHUP until it is resumed. Follow these
+        # signals with SIGCONT, as shells and init systems do.
         for current_signal in (
             (signum, Signals.SIGCONT) if signum in _TERMINATING_SIGNALS else (signum,)
         ):
@@ -190,7 +206,7 @@ class ChildProcess:
                     os.kill(self._pid, current_signal)
 
     def _poll_status(self) -> None:
-        """Check whether the command has exited or stopped, or the monitor has died."""
+        """Check whether the command has exited or been suspended, and whether the monitor died."""
         if self.exit_status.done():
             return
         pid, status = os.waitpid(self._pid, os.WNOHANG | os.WUNTRACED)
@@ -200,7 +216,8 @@ class ChildProcess:
             code = os.waitstatus_to_exitcode(status)
             self.exit_status.set_result(code if code >= 0 else 128 - code)
         elif self._is_monitored:
-            # WNOWAIT keeps the group ID reserved.
+            # WNOWAIT leaves a dead monitor unreaped. This stops the system from reusing the
+            # monitor's PID, which is also the ID of the command's process group.
             wait_flags = os.WEXITED | os.WNOHANG | os.WNOWAIT
             if os.waitid(os.P_PID, self._pgid, wait_flags):
                 self._is_monitored = False
@@ -210,7 +227,12 @@ class ChildProcess:
                 )
 
     def _on_stopped(self, signum: Signals) -> None:
-        """Apply shell job control to a stopped command. An external SIGSTOP is left in effect."""
+        """Respond to the command being suspended by `signum`.
+
+        If the command needs the terminal, lend it the terminal and resume it. If that is not
+        possible, or if the user pressed Ctrl-Z, suspend this process too. A command that was
+        suspended with SIGSTOP stays suspended.
+        """
         if signum in _TTY_ACCESS_SIGNALS and self._terminal.lend():
             self._send_signal(Signals.SIGCONT)
         elif signum in _TTY_ACCESS_SIGNALS or signum is Signals.SIGTSTP:
@@ -220,8 +242,9 @@ class ChildProcess:
         pgid = os.getpgrp() if self._terminal.reclaim() else 0
         if suspend_process(pgid):
             return  # This process was resumed. The SIGCONT handler will resume the command.
-        # No shell controls this process group, so nothing else would resume the command. If it
-        # needs the terminal, send SIGHUP first, as the kernel does for an orphaned process group.
+        # This process could not be suspended, because no shell controls its process group. No shell
+        # will resume the command either, so resume it here. If the command is waiting for the
+        # terminal, send SIGHUP first, as the kernel does for an orphaned process group.
         if signum in _TTY_ACCESS_SIGNALS:
             self._send_signal(Signals.SIGHUP)
         self._resume()

@@ -25,14 +25,17 @@ from aiodlock.cli.options import HOLDERS_ENV_VAR, check_not_nested, log
 from aiodlock.cli.run.process import ChildProcess, spawn_child
 from aiodlock.cli.run.signals import FATAL_SIGNALS, SignalHandler
 
-# The command gets SIGTERM this long before the lease expires, so that it can exit while the lock is
-# still held. The grace period is at most a third of the TTL, which leaves the watchdog another
-# third to retry a failed extension.
+# If the lease is about to expire, the command receives SIGTERM early, so that it can exit while the
+# lock is still held. The time from SIGTERM to the expiry is the grace period. It is at most 5 s and
+# at most a third of the TTL, so the watchdog has another third of the TTL to retry a failed
+# extension.
 _MAX_GRACE_S: Final = 5.0
 _GRACE_RATIO: Final = 1 / 3
-# The final fraction of the grace period, reserved for SIGKILL to take effect.
+# SIGKILL is sent when this fraction of the grace period remains, so that it takes effect before the
+# lease expires.
 _KILL_RESERVE_RATIO: Final = 0.1
-# The grace period when another client may already hold the lock.
+# The maximum time between SIGTERM and SIGKILL if the lease is already lost. It is short because
+# another client may already hold the lock.
 _LOST_GRACE_S: Final = 1.0
 
 
@@ -40,8 +43,9 @@ async def run_locked(client: LockClient, lock: Lock, command: Sequence[str]) -> 
     """Run `command` once while holding `lock`, and return the exit code.
 
     Args:
-        client: The client that created `lock`. It is closed afterwards.
-        lock: A lock with `on_lost="raise"`, so that losing it does not cancel the supervisor.
+        client: The client that created `lock`. This function closes the client.
+        lock: The lock to acquire. It must use `on_lost="raise"`, so that losing the lease does not
+            cancel the task that supervises the command.
         command: The program and its arguments.
 
     Raises:
@@ -90,7 +94,9 @@ async def run_periodically(
             status = await _run_command(command, lease, signal_handler)
             if signal_handler.shutdown_signal is not None:
                 stop(signal_handler.shutdown_signal)
-                # Wait to be cancelled, so that the run does not count as completed.
+                # The command was interrupted by the signal, so this run must not count as
+                # completed. Instead of returning, wait for the cancellation that `stop()` has
+                # requested.
                 if status != 0:
                     await asyncio.get_running_loop().create_future()
             elif status != 0:
@@ -108,7 +114,7 @@ async def run_periodically(
 
 async def _acquire(lock: Lock) -> Lease:
     if os.environ.get(HOLDERS_ENV_VAR):
-        with contextlib.suppress(ServerUnreachable):  # `acquire()` handles outages.
+        with contextlib.suppress(ServerUnreachable):  # `acquire()` below handles an outage.
             info = await lock.inspect()
             shared_holders = (entry.holder for entry in getattr(info, "holders", ()))
             check_not_nested(lock.name, (info.holder, *shared_holders))
@@ -137,11 +143,12 @@ async def _run_with_lease(
 async def _run_command(
     command: Sequence[str], lease: Lease, signal_handler: SignalHandler
 ) -> int | None:
-    """Start and supervise `command`. Return its exit code, or None if it was terminated.
+    """Run `command`, and return its exit code, or None if it was stopped because the lease ended.
 
-    On cancellation, send SIGTERM and wait up to `_LOST_GRACE_S` before killing the command.
+    If this coroutine is cancelled, the command receives SIGTERM. The command is killed if it is
+    still running after at most `_LOST_GRACE_S`.
     """
-    # Pass the holder ID, but not the secret owner token.
+    # Give the command the holder ID, but not the owner token, which is secret.
     environment = os.environ | {
         "AIODLOCK_NAME": lease.name,
         "AIODLOCK_FENCING_TOKEN": str(lease.fencing_token),
@@ -164,7 +171,8 @@ async def _supervise(child: ChildProcess, lease: Lease) -> int | None:
     grace = min(_MAX_GRACE_S, lease.ttl * _GRACE_RATIO)
     lost_task = asyncio.create_task(lease.wait_lost())
     try:
-        # Wakes about once per TTL, and more often if an extension is late.
+        # Sleep until the grace period would begin, then check whether the lease has been extended.
+        # This loop runs about once per TTL, and more often if an extension is late.
         while not lost_task.done() and lease.remaining > grace:
             await _wait_for_exit_or_loss(child, lost_task, timeout=lease.remaining - grace)
             if child.exit_status.done():
@@ -178,9 +186,11 @@ async def _supervise(child: ChildProcess, lease: Lease) -> int | None:
 async def _stop_child(
     child: ChildProcess, lease: Lease, lost_task: asyncio.Task[LostReason | None], grace: float
 ) -> None:
-    """Send SIGTERM, then SIGKILL before the lease expires, or soon if it is already lost.
+    """Stop the command by sending SIGTERM, followed by SIGKILL.
 
-    SIGKILL is sent even if the command has exited, because processes may remain in its group.
+    SIGKILL is sent just before the lease expires, or within `_LOST_GRACE_S` if the lease is already
+    lost. It is sent even if the command has exited, because other processes may remain in the
+    command's process group.
     """
     remaining = max(0.0, lease.remaining - grace * _KILL_RESERVE_RATIO)
     if lost_task.done():
