@@ -60,16 +60,18 @@ def add_connection_options(parser: argparse.ArgumentParser) -> None:
         "--url",
         action="append",
         metavar="URL",
-        help="server URL: redis://host:6379/0, rediss://, unix://, postgresql://, etcd:// or"
-        " zookeeper://. Repeat for a quorum of three or more independent Redis servers (default:"
-        " $AIODLOCK_URL, which may list several URLs separated by spaces or commas). Put passwords"
-        " in AIODLOCK_URL, because other users of this machine can see command-line arguments",
+        help="server URL, such as redis://host:6379/0. The other schemes are rediss://, unix://,"
+        " postgresql://, etcd:// and zookeeper://. To use a quorum (Redlock), repeat this option"
+        " for each of three or more independent Redis servers. If the URL contains a password,"
+        " set AIODLOCK_URL instead, because other users of this machine can see command-line"
+        " arguments (default: $AIODLOCK_URL, which may list several URLs separated by spaces or"
+        " commas)",
     )
     group.add_argument(
         "--prefix",
         default="aiodlock:",
         metavar="PREFIX",
-        help="key prefix of the locks (default: %(default)s)",
+        help="prefix of the lock keys on the server (default: %(default)s)",
     )
     verbosity = group.add_mutually_exclusive_group()
     verbosity.add_argument("-q", "--quiet", action="store_true", help="suppress status messages")
@@ -146,7 +148,7 @@ def build_client(
     urls = get_urls(args)
     if len(urls) == 2:
         raise CommandError(
-            "got 2 URLs: pass 1 for a single server, or 3 or more for a quorum",
+            "cannot use 2 URLs: pass 1 URL for a single server, or 3 or more for a quorum",
             ExitCode.USAGE,
         )
     with warnings.catch_warnings(record=True) as caught:
@@ -213,7 +215,7 @@ def check_not_nested(name: str, holders: Iterable[str | None]) -> None:
     if not set(os.environ.get(HOLDERS_ENV_VAR, "").split()).isdisjoint(holders):
         raise CommandError(
             f"lock {name!r} is already held by an enclosing `aiodlock run`, so waiting for it"
-            " would deadlock; acquire it in one place only",
+            " would deadlock; remove one of the nested `aiodlock run` commands",
             ExitCode.USAGE,
         )
 

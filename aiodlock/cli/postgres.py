@@ -30,7 +30,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     parser.add_argument(
         "action",
         choices=("create", "sql"),
-        help="'create' runs the setup; 'sql' prints it for use in your own migrations",
+        help="'create' sets up the database; 'sql' only prints the SQL statements, so that you"
+        " can add them to your own migrations",
     )
     parser.add_argument(
         "--url",

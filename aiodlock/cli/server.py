@@ -19,9 +19,10 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     parser = subparsers.add_parser(
         "server",
         help="run a local Redis or Valkey server for development",
-        description="Run a server on 127.0.0.1 and print its URL. The server has no password and"
-        " does not persist data. Uses $AIODLOCK_SERVER, valkey-server or redis-server on PATH, or"
-        " the Valkey build from the 'embedded' extra, in that order.",
+        description="Run a Redis or Valkey server on 127.0.0.1 and print its URL. The server has"
+        " no password and does not persist data. This command runs the first executable that it"
+        " finds: the one named by $AIODLOCK_SERVER, valkey-server or redis-server on PATH, or the"
+        " Valkey build that is installed with aiodlock[embedded].",
         epilog="Exit codes: 0 stopped by Ctrl-C, SIGTERM or SIGHUP; 64 usage error; 69 the server"
         " could not start or exited unexpectedly.",
     )
@@ -56,7 +57,9 @@ def _check_port(port: int) -> None:
     try:
         socket.create_server(("127.0.0.1", port)).close()
     except OSError as error:
-        reason = "is already in use" if error.errno == errno.EADDRINUSE else f"is unusable: {error}"
+        reason = (
+            "is already in use" if error.errno == errno.EADDRINUSE else f"cannot be used ({error})"
+        )
         message = f"port {port} {reason}. Choose another port with --port."
         raise CommandError(message, ExitCode.UNREACHABLE) from None
 

@@ -35,11 +35,12 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     parser = subparsers.add_parser(
         "break",
         help="force-release a lock",
-        description="Show the holders of a lock, ask for confirmation, and force-release it so"
-        " that the next waiter can acquire it. Only the leases that were shown are broken; a lease"
-        " acquired in the meantime is not affected. This does not stop the old holder. It detects"
-        " the loss at its next extension, within a third of its TTL, and until then runs"
-        " concurrently with the new holder unless fencing tokens block its writes.",
+        description="Show the holders of a lock, ask for confirmation, and force-release the lock"
+        " so that the next waiter can acquire it. Only the leases that were shown are broken, so"
+        " a lease acquired in the meantime is not affected. Breaking a lease does not stop the"
+        " old holder. The old holder detects the loss when it next tries to extend the lease,"
+        " within a third of the TTL. Until then, both holders may run at the same time, and only"
+        " fencing tokens can block the old holder's writes.",
         epilog=f"Exit codes: 0 success, {_EXIT_DECLINED} not confirmed, {_EXIT_NOT_HELD} lock not"
         f" held, {_EXIT_OTHER_HOLDER} lock held under a different lease, 64 usage error, 69 server"
         " unreachable, 70 key is not a lock, 77 permission denied.",
@@ -67,7 +68,7 @@ def _run(args: argparse.Namespace) -> int:
     if not leases:
         return _report_no_match(report, args)
     if not _confirm(report, args):
-        print_status(args, "aborted; nothing was broken")
+        print_status(args, "aborted; no lease was broken")
         if args.json:
             _print_json_result([], report)
         return _EXIT_DECLINED
@@ -96,8 +97,8 @@ def _report_no_match(report: LockReport, args: argparse.Namespace) -> int:
     )
     print_status(
         args,
-        f"nothing was broken: {reason}; {name} is {summarize_report(report)},"
-        f" fencing token: {current_tokens}",
+        f"nothing was broken: {reason}; {name} is {summarize_report(report)}"
+        f" (current fencing token: {current_tokens})",
     )
     return _EXIT_OTHER_HOLDER
 

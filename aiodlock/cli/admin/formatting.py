@@ -153,7 +153,7 @@ def require_lock_key(report: LockReport) -> None:
         raise CommandError(
             f"key {escape_control_chars(report.key)} holds"
             f" {describe_key_type(report.snapshot.foreign_type)}, not a lock; find out which"
-            " program wrote it, and delete it with DEL if it is not needed",
+            " program wrote the key, and delete the key with DEL if it is not needed",
             ExitCode.SOFTWARE,
         )
 

@@ -47,12 +47,13 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         help="list locks that are held or have waiters",
         description="List the locks that are held or have waiters, with their state, holder,"
         " remaining TTL, number of waiters, longest wait and fencing token. Client IDs are"
-        " shortened to 8 digits; `aiodlock show` prints them in full. If a lock has several"
-        " holders, the one that expires first is shown. Partition groups are listed first, with"
-        " each member's number of items and any pending rebalancing.",
-        epilog="This command is read-only. On Redis it iterates over all keys with SCAN, 1000 at a"
-        " time, so it needs the +scan permission; it never uses KEYS. Exit codes: 0 success, 64"
-        " usage error, 69 server unreachable, 77 permission denied.",
+        " shortened to 8 digits; use `aiodlock show` to see them in full. If a lock has several"
+        " holders, the holder whose lease expires first is shown. Partition groups appear first,"
+        " in a separate table. That table shows how many items each member holds, and how many it"
+        " still has to acquire or release.",
+        epilog="This command is read-only. On Redis, it iterates over all keys with SCAN, 1000 at"
+        " a time, and never uses KEYS. The Redis user must have the +scan permission. Exit codes:"
+        " 0 success, 64 usage error, 69 server unreachable, 77 permission denied.",
     )
     parser.add_argument(
         "pattern",
@@ -75,9 +76,9 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         nargs="?",
         const=_DEFAULT_WATCH_INTERVAL_S,
         metavar="SECONDS",
-        help=f"refresh every SECONDS (default: {_DEFAULT_WATCH_INTERVAL_S:g}) until Ctrl-C. The"
-        " delay is at least 0.1 s, and at least as long as the previous refresh took. With --json,"
-        " print one line per refresh",
+        help=f"refresh the list every SECONDS (default: {_DEFAULT_WATCH_INTERVAL_S:g}) until you"
+        " press Ctrl-C. The pause between refreshes is at least 0.1 s, and at least as long as"
+        " the previous refresh took. With --json, each refresh prints one line",
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add_connection_options(parser)
@@ -260,7 +261,9 @@ def _format_notes(listing: LockListing, args: argparse.Namespace) -> list[str]:
         for node, reason in listing.unreachable.items()
     ]
     if not listing.is_complete:
-        notes.append(f"more than {args.limit} locks match; narrow PATTERN or raise --limit")
+        notes.append(
+            f"more than {args.limit} locks match; use a more specific PATTERN or increase --limit"
+        )
     if not listing.reports:
         notes.append(f"no active locks match {quote_name(args.pattern)}")
     return notes

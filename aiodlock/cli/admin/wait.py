@@ -41,9 +41,10 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     parser = subparsers.add_parser(
         "wait",
         help="wait until a lock is free, without acquiring it",
-        description="Wait until a lock has no holders and no waiters. The lock is not acquired, so"
-        " another client may acquire it immediately afterwards; use `aiodlock run` for mutual"
-        " exclusion. Polls every 0.1 to 2 s, more often as the lease nears expiry.",
+        description="Wait until a lock has no holders and no waiters. This command does not"
+        " acquire the lock, so another client may acquire it immediately afterwards. If you need"
+        " mutual exclusion, use `aiodlock run`. The lock is checked every 0.1 to 2 s, more often"
+        " when the holder's lease is about to expire.",
         epilog="Exit codes: 0 lock is free, 64 usage error, 69 server unreachable for 30 s, 70 key"
         " is not a lock, 75 timed out, 77 permission denied.",
     )
@@ -53,7 +54,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "--wait",
         type=parse_seconds,
         metavar="SECONDS",
-        help="maximum time to wait; 0 checks once (default: no limit)",
+        help="maximum time to wait; use 0 to check only once (default: no limit)",
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add_connection_options(parser)

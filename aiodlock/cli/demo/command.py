@@ -18,10 +18,10 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "demo",
         help="compare aiodlock with naive locks under failures",
         description="Run the same workload with two common hand-written locks and with aiodlock."
-        " Each run includes a killed holder and a job that outlasts the TTL. All results are"
-        " measured.",
-        epilog="Exit codes: 0 expected results, 1 unexpected results, 64 usage error, 69 server"
-        " unavailable.",
+        " In each run, one process is killed while it holds the lock, and some jobs take longer"
+        " than the TTL. The results are measured on a real server, not simulated.",
+        epilog="Exit codes: 0 the results were as expected, 1 the results were unexpected, 64"
+        " usage error, 69 server unavailable.",
     )
     parser.add_argument(
         "--seconds",

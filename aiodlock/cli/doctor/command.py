@@ -37,8 +37,11 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "doctor",
         help="check whether a server is configured safely for locks",
         description="Check a server for problems that affect locks: memory, persistence,"
-        " replication, clock, latency, permissions and leftover keys. Changes no settings, leaves"
-        " no keys behind, and takes at most 20 s.",
+        " replication, clock, latency, permissions and leftover keys. This command changes no"
+        " settings and takes at most 20 s. On Redis, it writes one temporary key and deletes it."
+        " On other servers, it acquires and releases a lock with a random name. On PostgreSQL,"
+        " the row of that released lock remains for at least a day, until a later lock operation"
+        " deletes it.",
         epilog="Exit codes: 0 no problems or only notes, 1 warning, 2 danger, 64 usage error, 69"
         " server unreachable.",
     )
@@ -48,7 +51,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         type=_parse_ttl,
         default=30.0,
         metavar="SECONDS",
-        help="lock TTL to evaluate the server against (default: %(default)g)",
+        help="the lock TTL that your application uses; some checks compare their results with it"
+        " (default: %(default)g)",
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
     parser.set_defaults(run=_run)

@@ -35,13 +35,15 @@ _USAGE = "aiodlock run [OPTIONS] NAME -- COMMAND [ARG ...]"
 
 _DESCRIPTION = """\
 Acquire the lock NAME, run COMMAND, and release the lock when COMMAND exits.
-The lease is extended while COMMAND runs. If it is lost, COMMAND is terminated."""
+The lease is extended while COMMAND runs. If the lease is lost, COMMAND is
+terminated."""
 
 _EPILOG = """\
 environment:
-  COMMAND inherits stdin, stdout, stderr and the environment. That includes
-  AIODLOCK_URL and its password; to remove it, use
-  `-- env -u AIODLOCK_URL COMMAND`. These variables are added:
+  COMMAND inherits stdin, stdout, stderr and all environment variables,
+  including AIODLOCK_URL, which may contain a password. To hide that variable
+  from COMMAND, use `-- env -u AIODLOCK_URL COMMAND`.
+  aiodlock also sets these variables:
     AIODLOCK_NAME           lock name
     AIODLOCK_HOLDER         holder ID
     AIODLOCK_HOLDERS        holder IDs of all enclosing `aiodlock run` commands
@@ -49,18 +51,19 @@ environment:
 
 signals:
   COMMAND runs in its own process group. Signals sent to aiodlock are forwarded
-  to it, or cancel the wait if the lock is not yet acquired. If the lease is
-  lost, the group receives SIGTERM and then SIGKILL. If aiodlock is killed, the
-  group is killed too.
+  to COMMAND. If aiodlock is still waiting for the lock, a signal cancels the
+  wait instead. If the lease is lost, the process group receives SIGTERM and
+  then SIGKILL. If aiodlock is killed, the process group is killed too.
 
 exit codes:
-  The exit code of COMMAND, 128+n if signal n ended COMMAND or the wait, or:
+  aiodlock normally exits with the exit code of COMMAND. If signal n ended
+  COMMAND or cancelled the wait, the exit code is 128+n. The other codes are:
    64  usage error
    69  server unreachable
    70  NAME is used by a different type of lock or by other data
    71  operating system error, such as too many open files
    74  lease lost
-   75  timed out acquiring the lock (-n, -w); change with -E
+   75  timed out acquiring the lock (-n, -w); use -E to change this code
    77  permission denied by the server
   126  COMMAND is not executable
   127  COMMAND not found
@@ -96,9 +99,9 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "--every",
         type=float,
         metavar="SECONDS",
-        help="start COMMAND every SECONDS (at least 0.1) on one machine at a time, and retry"
-        " sooner if it fails. Runs until stopped by a signal; start it as a service on each"
-        " machine",
+        help="run COMMAND every SECONDS (at least 0.1) on one machine at a time. A failed run is"
+        " retried sooner. With this option, aiodlock keeps running until a signal stops it, so"
+        " start it as a service on each machine",
     )
     _add_wait_options(parser)
     _add_lease_options(parser)
@@ -131,7 +134,8 @@ def _add_wait_options(parser: argparse.ArgumentParser) -> None:
         type=_parse_exit_code,
         default=int(ExitCode.CONFLICT),
         metavar="N",
-        help="exit code to use when -n or -w times out, from 0 to 255 (default: %(default)s)",
+        help="exit code to use if the lock is not acquired in time (see -n and -w), from 0 to 255"
+        " (default: %(default)s)",
     )
 
 
@@ -149,21 +153,22 @@ def _add_lease_options(parser: argparse.ArgumentParser) -> None:
         "--max-hold",
         type=float,
         metavar="SECONDS",
-        help="terminate COMMAND within this time, as if the lease were lost; must be at least"
-        " --ttl",
+        help="maximum time to hold the lock; must be at least --ttl. If COMMAND is still running,"
+        " it is terminated before this limit, as if the lease were lost",
     )
     group.add_argument(
         "--hold-at-least",
         type=float,
         metavar="SECONDS",
         help="keep the lock unavailable for this long after acquiring it, even if COMMAND exits"
-        " sooner. Prevents duplicate runs of a scheduled job on machines whose clocks differ",
+        " sooner. This prevents a scheduled job from running twice when the machines' clocks"
+        " differ",
     )
 
 
 def _add_shared_lock_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group(
-        "shared lock options", "All users of NAME must use the same type of lock."
+        "shared lock options", "All clients that lock NAME must use the same type of lock."
     )
     exclusive = group.add_mutually_exclusive_group()
     exclusive.add_argument(

@@ -222,8 +222,8 @@ class ChildProcess:
             if os.waitid(os.P_PID, self._pgid, wait_flags):
                 self._is_monitored = False
                 log.warning(
-                    "the monitor process was killed; if aiodlock is killed too, the command will"
-                    " keep running"
+                    "the monitor process was killed, so nothing will stop the command if aiodlock"
+                    " is killed too"
                 )
 
     def _on_stopped(self, signum: Signals) -> None:
