@@ -130,7 +130,7 @@ def escape_control_chars(text: str) -> str:
     return r"\x20" * leading + escaped.strip(" ") + r"\x20" * trailing
 
 
-def quote_name(name: str) -> str:
+def format_name_for_display(name: str) -> str:
     """Return a lock name for display: in single quotes, with control characters escaped."""
     return f"'{escape_control_chars(name)}'"
 

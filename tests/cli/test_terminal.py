@@ -15,8 +15,8 @@ from tests.support.internals import (
     TableCell,
     escape_control_chars,
     format_duration,
+    format_name_for_display,
     format_table,
-    quote_name,
     supports_color,
 )
 
@@ -53,7 +53,7 @@ def test_distinct_names_stay_distinct_after_escaping(one: str, other: str) -> No
 )
 def test_control_characters_are_escaped(text: str, shown: str) -> None:
     assert escape_control_chars(text) == shown
-    assert quote_name(text) == f"'{shown}'"
+    assert format_name_for_display(text) == f"'{shown}'"
 
 
 @pytest.mark.parametrize("name", ["two\nlines", "\x1b[31m", "a\\nb", "\u202e日本", " a "])

@@ -117,8 +117,8 @@ from aiodlock.cli.terminal import (
     TableCell,
     escape_control_chars,
     format_duration,
+    format_name_for_display,
     format_table,
-    quote_name,
     supports_color,
 )
 from aiodlock.redispy import _acquisition, _lock, _wait_queue

@@ -22,7 +22,7 @@ from aiodlock.cli.admin.formatting import (
 from aiodlock.cli.admin.queries import AdminClient, open_admin_client
 from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.options import add_connection_options, configure_logging
-from aiodlock.cli.terminal import quote_name
+from aiodlock.cli.terminal import format_name_for_display
 
 _EXIT_DECLINED: Final = 1
 _EXIT_NOT_HELD: Final = 3
@@ -87,7 +87,7 @@ def _select_leases(report: LockReport, args: argparse.Namespace) -> tuple[Holder
 def _report_no_match(report: LockReport, args: argparse.Namespace) -> int:
     if args.json:
         _print_json_result([], report)
-    name = quote_name(args.name)
+    name = format_name_for_display(args.name)
     if not report.snapshot.holders:
         print_status(args, f"nothing to break: {name} is {summarize_report(report)}")
         return _EXIT_NOT_HELD
@@ -138,7 +138,7 @@ async def _break_leases(args: argparse.Namespace, leases: tuple[HolderRecord, ..
         report = await admin.fetch_report(args.name)
     if args.json:
         _print_json_result(broken, report)
-    name = quote_name(args.name)
+    name = format_name_for_display(args.name)
     if broken:
         subject = f"{len(broken)} of {len(leases)} leases" if len(leases) > 1 else "the lease"
         print_status(args, f"broke {subject}; {name} is now {summarize_report(report)}")

@@ -30,7 +30,7 @@ from aiodlock.cli.options import (
     parse_seconds,
     redact_url,
 )
-from aiodlock.cli.terminal import escape_control_chars, format_table, quote_name
+from aiodlock.cli.terminal import escape_control_chars, format_name_for_display, format_table
 
 if TYPE_CHECKING:
     from rich.console import ConsoleDimensions
@@ -265,7 +265,7 @@ def _format_notes(listing: LockListing, args: argparse.Namespace) -> list[str]:
             f"more than {args.limit} locks match; use a more specific PATTERN or increase --limit"
         )
     if not listing.reports:
-        notes.append(f"no active locks match {quote_name(args.pattern)}")
+        notes.append(f"no active locks match {format_name_for_display(args.pattern)}")
     return notes
 
 

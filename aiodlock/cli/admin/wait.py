@@ -30,7 +30,7 @@ from aiodlock.cli.options import (
     log,
     parse_seconds,
 )
-from aiodlock.cli.terminal import format_duration, quote_name
+from aiodlock.cli.terminal import format_duration, format_name_for_display
 
 _MAX_OUTAGE_S: Final = 30.0
 """How long `wait` keeps retrying an unreachable server. This covers a typical failover."""
@@ -153,15 +153,16 @@ class _LockPoller:
         owner = report.snapshot.holders[0].owner_token if report.snapshot.holders else ""
         if self._reported_owner is None:
             print_status(
-                self._args, f"waiting for {quote_name(report.name)}: {summarize_report(report)}"
+                self._args,
+                f"waiting for {format_name_for_display(report.name)}: {summarize_report(report)}",
             )
         elif owner != self._reported_owner:
-            log.info("%s is now %s", quote_name(report.name), summarize_report(report))
+            log.info("%s is now %s", format_name_for_display(report.name), summarize_report(report))
         self._reported_owner = owner
 
 
 def _report_result(args: argparse.Namespace, report: LockReport, waited: float) -> int:
-    name = quote_name(args.name)
+    name = format_name_for_display(args.name)
     if report.is_free:
         print_status(args, f"{name} is free after {format_duration(waited)}")
         return 0

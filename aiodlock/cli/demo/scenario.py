@@ -29,7 +29,7 @@ from aiodlock._backends import is_redis_url
 from aiodlock._backends.redis.diagnostics.checks import detect_product
 from aiodlock._backends.redis.keys import build_keys
 from aiodlock.cli.demo.locks import LOCK_DESCRIPTIONS, SQL_LOCK_NAMES, TTL_S
-from aiodlock.cli.demo.worker import SHORT_JOB_S, DemoJob, run_worker
+from aiodlock.cli.demo.worker import SHORT_JOB_S, DemoJob, run_demo_worker
 from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.terminal import CellStyle, TableCell, format_table, supports_color
 
@@ -180,7 +180,9 @@ class _WorkerPool:
         self._workers = []
         for _ in range(_WORKER_COUNT):
             parent_pipe, child_pipe = Pipe()
-            worker = Process(target=run_worker, args=(lock, url, prefix, child_pipe), daemon=True)
+            worker = Process(
+                target=run_demo_worker, args=(lock, url, prefix, child_pipe), daemon=True
+            )
             worker.start()
             self._workers.append((worker, parent_pipe))
 

@@ -34,7 +34,7 @@ class DemoJob(NamedTuple):
     is_fatal: bool = False
 
 
-def run_worker(lock: str, url: str, prefix: str, pipe: Connection) -> None:
+def run_demo_worker(lock: str, url: str, prefix: str, pipe: Connection) -> None:
     """Run jobs under the lock until this process is killed.
 
     The parent process sends jobs through `pipe`. The worker sends these messages back:
