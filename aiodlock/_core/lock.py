@@ -172,7 +172,7 @@ class Lock:
     async def inspect(self) -> LockInfo:
         """Return the lock's current holders and the number of waiters.
 
-        Makes one read-only request (with Redlock, one per node), so it is safe to cancel.
+        This method only reads from the server, so it is safe to cancel.
 
         Raises:
             ServerUnreachable: The server did not respond within `request_timeout`.

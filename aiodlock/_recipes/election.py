@@ -48,8 +48,7 @@ class Election:
         """Return the current leader, or None if there is no leader.
 
         The leader may be the calling task itself, and may have changed by the time this method
-        returns. The method makes one read-only request (one per node with Redlock), and is safe to
-        cancel.
+        returns. The method only reads from the server, so it is safe to cancel.
 
         Raises:
             ServerUnreachable: The server did not respond within `request_timeout`.

@@ -49,8 +49,8 @@ class Partitioner:
     async def owner(self, name: str) -> str | None:
         """Return the member that holds the item `name`, or None if the item has no owner.
 
-        Makes one read-only request (one per node with Redlock), and is safe to cancel. The owner
-        may have changed by the time this method returns.
+        This method only reads from the server, so it is safe to cancel. The owner may have changed
+        by the time it returns.
 
         Args:
             name: The name of an item, without the group's name as a prefix.
