@@ -50,10 +50,10 @@ from ._core.validation import (
     validate_wait_timeout,
 )
 from ._recipes.adoption import AdoptionPolicy
-from ._recipes.decorators import ResultNameTemplate, make_decorator
+from ._recipes.decorators import OnceNameTemplate, make_lock_decorator
 from ._recipes.election import Election
 from ._recipes.job import JobRunner, validate_async_function, validate_retry
-from ._recipes.json_types import validate_return_type
+from ._recipes.json_types import validate_json_return_type
 from ._recipes.multi_lock import MultiLock
 from ._recipes.once import ONCE_POLICY, OnceRunner
 from ._recipes.partition.group import PartitionGroup
@@ -645,7 +645,7 @@ class LockClient:
             async with self.lock(name, **options):
                 return await function()
 
-        return make_decorator("locked", template, run_call)
+        return make_lock_decorator("locked", template, run_call)
 
     def once(
         self,
@@ -703,13 +703,13 @@ class LockClient:
 
         def validate(function: Callable[..., Any]) -> None:
             if dumps is json.dumps and loads is json.loads:
-                validate_return_type(function)
+                validate_json_return_type(function)
 
-        return make_decorator(
+        return make_lock_decorator(
             "once",
             template,
             OnceRunner(make_lock, keep, dumps, loads),
-            ResultNameTemplate,
+            OnceNameTemplate,
             validate,
         )
 

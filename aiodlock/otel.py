@@ -118,7 +118,7 @@ class OtelObserver(Observer):
             links=[] if wait_span is None else [trace.Link(wait_span.get_span_context())],
         )
         _end_span(wait_span, "acquired")
-        self._record_wait(event, "acquired")
+        self._record_wait_metrics(event, "acquired")
 
     def not_acquired(self, event: NotAcquiredEvent) -> None:
         wait_span = self._wait_spans.pop(event.acquisition, None)
@@ -127,16 +127,18 @@ class OtelObserver(Observer):
             wait_span.set_attribute(_ERROR_ATTRIBUTE, type(event.error).__qualname__)
             wait_span.set_status(StatusCode.ERROR, str(event.error))
         _end_span(wait_span, event.outcome)
-        self._record_wait(event, event.outcome)
+        self._record_wait_metrics(event, event.outcome)
 
     def extended(self, event: LockEvent) -> None:
-        self._extensions.add(1, self._metric_attributes(event, _OUTCOME_ATTRIBUTE, "extended"))
+        self._extensions.add(
+            1, self._build_metric_attributes(event, _OUTCOME_ATTRIBUTE, "extended")
+        )
 
     def at_risk(self, event: LockEvent) -> None:
         hold_span = self._hold_spans.get(event.acquisition)
         if hold_span is not None:
             hold_span.add_event("at risk", {"aiodlock.lock.remaining": event.remaining})
-        self._extensions.add(1, self._metric_attributes(event, _OUTCOME_ATTRIBUTE, "at_risk"))
+        self._extensions.add(1, self._build_metric_attributes(event, _OUTCOME_ATTRIBUTE, "at_risk"))
 
     def job_failed(self, event: JobFailedEvent) -> None:
         error_type = type(event.error).__qualname__
@@ -145,7 +147,7 @@ class OtelObserver(Observer):
             hold_span.record_exception(event.error)
             hold_span.set_attribute(_ERROR_ATTRIBUTE, error_type)
             hold_span.set_status(StatusCode.ERROR, str(event.error))
-        self._failures.add(1, self._metric_attributes(event, _ERROR_ATTRIBUTE, error_type))
+        self._failures.add(1, self._build_metric_attributes(event, _ERROR_ATTRIBUTE, error_type))
 
     def lost(self, event: LostEvent) -> None:
         reason = event.reason.value
@@ -155,22 +157,22 @@ class OtelObserver(Observer):
             hold_span.set_status(StatusCode.ERROR, f"lost: {LOST_REASON_MESSAGES[event.reason]}")
         _end_span(hold_span, "lost")
         self._hold_duration.record(
-            event.held_for, self._metric_attributes(event, _OUTCOME_ATTRIBUTE, "lost")
+            event.held_for, self._build_metric_attributes(event, _OUTCOME_ATTRIBUTE, "lost")
         )
-        self._losses.add(1, self._metric_attributes(event, _REASON_ATTRIBUTE, reason))
+        self._losses.add(1, self._build_metric_attributes(event, _REASON_ATTRIBUTE, reason))
 
     def released(self, event: LockEvent) -> None:
         _end_span(self._hold_spans.pop(event.acquisition, None), "released")
         self._hold_duration.record(
-            event.held_for, self._metric_attributes(event, _OUTCOME_ATTRIBUTE, "released")
+            event.held_for, self._build_metric_attributes(event, _OUTCOME_ATTRIBUTE, "released")
         )
 
-    def _record_wait(self, event: LockEvent, outcome: str) -> None:
-        attributes = self._metric_attributes(event, _OUTCOME_ATTRIBUTE, outcome)
+    def _record_wait_metrics(self, event: LockEvent, outcome: str) -> None:
+        attributes = self._build_metric_attributes(event, _OUTCOME_ATTRIBUTE, outcome)
         self._wait_duration.record(event.waited, attributes)
         self._acquisitions.add(1, attributes)
 
-    def _metric_attributes(self, event: LockEvent, key: str, value: str) -> dict[str, str]:
+    def _build_metric_attributes(self, event: LockEvent, key: str, value: str) -> dict[str, str]:
         """Return the low-cardinality attributes for a metric."""
         attributes: dict[str, str] = {_KIND_ATTRIBUTE: event.kind, key: value}
         if self._name_attribute is not None:

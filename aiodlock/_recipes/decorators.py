@@ -74,14 +74,14 @@ class NameTemplate:
                 text = format(converted, (spec or "").format_map(bound.arguments))
                 name += self._render_field(index, value, text)
         if has_memory_address(name) or "{" in name:  # A "{" may mean that a field is a set.
-            self._reject_unstable_fields(name, bound.arguments)
+            self._reject_process_dependent_fields(name, bound.arguments)
         return name
 
     def _render_field(self, index: int, value: object, text: str) -> str:
         """Return a field's text for use in the lock name. Subclasses can check or escape it."""
         return text
 
-    def _reject_unstable_fields(self, name: str, arguments: Mapping[str, Any]) -> None:
+    def _reject_process_dependent_fields(self, name: str, arguments: Mapping[str, Any]) -> None:
         """Raise TypeError for the first field whose text would differ between processes.
 
         This applies to sets and to objects whose text includes a memory address. String values are
@@ -133,7 +133,7 @@ class NameTemplate:
             )
 
 
-class ResultNameTemplate(NameTemplate):
+class OnceNameTemplate(NameTemplate):
     """A name template for `once`, with extra checks that keep the names of calls distinct.
 
     If two unrelated calls had the same name, one call would receive the other's cached result.
@@ -177,7 +177,7 @@ class ResultNameTemplate(NameTemplate):
         return text
 
 
-def make_decorator(
+def make_lock_decorator(
     method_name: str,
     template: object,
     run_call: CallRunner,

@@ -32,7 +32,12 @@ from .._core.policy import LockPolicy
 from .._core.tasks import wait_shielded
 from .._core.validation import validate_seconds
 from .decorators import get_signature
-from .standby import COOLDOWN_TOLERANCE_S, AccessBackoff, StaleCooldownMonitor, StandbyPolicy
+from .standby import (
+    COOLDOWN_TOLERANCE_S,
+    AccessDeniedBackoff,
+    CooldownShortener,
+    RefusalCallbackPolicy,
+)
 
 _log = logging.getLogger("aiodlock")
 
@@ -62,7 +67,7 @@ class JobRunner:
         retry: Backoff,
         max_hold: float | None,
     ) -> None:
-        self._lock = make_lock(StandbyPolicy(self._on_refused))
+        self._lock = make_lock(RefusalCallbackPolicy(self._on_refused))
         self._work = work
         if every is not None:
             every = validate_seconds("every", every, minimum=0.1, maximum=clock.MAX_TTL_S)
@@ -79,14 +84,14 @@ class JobRunner:
     async def run(self) -> None:
         """Run the job until cancelled. If `every` is None, also stop once `work` returns."""
         name = self._lock.name
-        backoff = AccessBackoff(name)
+        backoff = AccessDeniedBackoff(name)
         try:
-            async with self._limit_cooldowns():
+            async with self._shorten_outdated_cooldowns():
                 while self._every is not None or not self._has_succeeded:
                     try:
                         await self._acquire_and_run()
                     except LeaseLostError as lost_error:
-                        self._log_loss(lost_error)
+                        self._log_lease_lost(lost_error)
                     except NotAllowedError as error:
                         if not self._has_connected:
                             raise
@@ -97,10 +102,10 @@ class JobRunner:
             _log.error("Job %r stopped: %s", name, error, extra={"lock_name": name})
             raise
 
-    def _limit_cooldowns(self) -> contextlib.AbstractAsyncContextManager[None]:
+    def _shorten_outdated_cooldowns(self) -> contextlib.AbstractAsyncContextManager[None]:
         if self._every is None:
             return contextlib.nullcontext()
-        return StaleCooldownMonitor(self._lock, self._every).run_in_background()
+        return CooldownShortener(self._lock, self._every).run_in_background()
 
     async def _acquire_and_run(self) -> None:
         """Acquire the lock and run `work` once.
@@ -121,7 +126,7 @@ class JobRunner:
             # would restore the cooldown after a user removed it with break_lock().
             self._pending_cooldown_until = -math.inf
 
-    def _log_loss(self, lost_error: LeaseLostError) -> None:
+    def _log_lease_lost(self, lost_error: LeaseLostError) -> None:
         if self._has_succeeded:
             fields = {"lock_name": lost_error.name, "lock_reason": lost_error.reason.name}
             _log.warning(
@@ -185,7 +190,7 @@ class JobRunner:
         elif error is not None and not (
             is_interrupted and isinstance(error, asyncio.CancelledError)
         ):
-            _report_failure(controller, error)
+            _report_job_failure(controller, error)
         if not is_interrupted:
             self._schedule_next_run(controller, started_at, has_failed=error is not None)
             self._has_succeeded = error is None
@@ -234,7 +239,7 @@ def log_job_interrupted(lost_error: LeaseLostError) -> None:
     _log.warning("Job %r was interrupted: %s", lost_error.name, lost_error, extra=fields)
 
 
-def _report_failure(controller: LeaseController, error: BaseException) -> None:
+def _report_job_failure(controller: LeaseController, error: BaseException) -> None:
     fields = controller.log_fields
     _log.error("Job %r failed: %s", controller.name, error, exc_info=error, extra=fields)
     controller.emit_job_failed(error)

@@ -14,7 +14,7 @@ from .decorators import get_signature
 _JSON_TYPES: Final = (str, int, float, bool, types.NoneType, list, dict)
 
 
-def validate_return_type(function: Callable[..., Any]) -> None:
+def validate_json_return_type(function: Callable[..., Any]) -> None:
     """Raise TypeError if the function's return type cannot be restored from JSON.
 
     Annotations that cannot be resolved are ignored.
@@ -24,7 +24,7 @@ def validate_return_type(function: Callable[..., Any]) -> None:
     with contextlib.suppress(TypeError, ValueError):
         namespace.update(inspect.getclosurevars(original).nonlocals)
     hint = get_signature(function).return_annotation
-    for unsupported in _find_unsupported(hint, _JSON_TYPES, namespace, []):
+    for unsupported in _find_non_json_types(hint, _JSON_TYPES, namespace, []):
         raise TypeError(
             f"once() stores results as JSON, which cannot restore {unsupported} in the return type "
             f"of {getattr(function, '__name__', 'the function')}(). Pass the 'dumps' and 'loads' "
@@ -33,7 +33,7 @@ def validate_return_type(function: Callable[..., Any]) -> None:
         )
 
 
-def _find_unsupported(
+def _find_non_json_types(
     hint: Any, supported: tuple[type, ...], namespace: dict[str, Any], seen: list[object]
 ) -> Iterator[str]:
     """Yield the name of each class in the type hint that cannot be restored from JSON.
@@ -47,18 +47,18 @@ def _find_unsupported(
     # Skip a hint that cannot be checked. Evaluating an annotation can raise any exception, and
     # issubclass() can fail for a Protocol class.
     with contextlib.suppress(Exception):
-        if (parts := _expand_hint(hint, namespace)) is None:
+        if (parts := _unwrap_type_hint(hint, namespace)) is None:
             parts = list(get_args(hint))
             if not any(issubclass(supported_type, origin) for supported_type in supported):
                 yield origin.__name__
             elif parts and issubclass(origin, Mapping):
-                for key in _find_unsupported(parts.pop(0), (str,), namespace, seen):
+                for key in _find_non_json_types(parts.pop(0), (str,), namespace, seen):
                     yield f"{key} keys"
         for part in parts:
-            yield from _find_unsupported(part, supported, namespace, seen)
+            yield from _find_non_json_types(part, supported, namespace, seen)
 
 
-def _expand_hint(hint: Any, namespace: dict[str, Any]) -> list[Any] | None:
+def _unwrap_type_hint(hint: Any, namespace: dict[str, Any]) -> list[Any] | None:
     """Return the types inside a hint such as a union or an alias, or None for a plain class."""
     origin, parts = get_origin(hint) or hint, list(get_args(hint))
     if isinstance(hint, str | ForwardRef):

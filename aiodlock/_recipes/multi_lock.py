@@ -68,16 +68,20 @@ class MultiLock:
                 if deadline is not None:
                     remaining = deadline - clock.now()
                     if remaining < -LAST_ATTEMPT_TIMEOUT_S:
-                        raise _make_skipped_timeout_error(lock.name, len(leases), len(self._locks))
+                        raise _make_timeout_error_for_skipped_lock(
+                            lock.name, len(leases), len(self._locks)
+                        )
                     wait_timeout = max(_MIN_WAIT_TIMEOUT_S, remaining)
                 lease = await lock.acquire(wait_timeout=wait_timeout)
                 leases[lock.name] = lease
                 get_controller(lease).enter_scope(scope)
             multi_lease = MultiLease(leases)
-            await _extend_after_waiting(list(leases.values()))
+            await _extend_leases_held_while_waiting(list(leases.values()))
             multi_lease.check()
         except BaseException as error:
-            await _roll_back(scope, [get_controller(lease) for lease in leases.values()], error)
+            await _release_acquired_locks(
+                scope, [get_controller(lease) for lease in leases.values()], error
+            )
             raise
         # Apply the `on_lost` option only after all locks are acquired. Until then, losing a lease
         # must cancel the wait for the next lock regardless of that option.
@@ -205,7 +209,7 @@ class MultiLease(Mapping[str, Lease]):
         return f"<MultiLease {list(self._leases.values())!r}>"
 
 
-async def _extend_after_waiting(leases: Sequence[Lease]) -> None:
+async def _extend_leases_held_while_waiting(leases: Sequence[Lease]) -> None:
     """Extend to their full TTL the leases that were held while waiting for a later lock."""
     waited_indexes = (
         index for index, lease in enumerate(leases) if get_controller(lease).has_waited
@@ -214,7 +218,7 @@ async def _extend_after_waiting(leases: Sequence[Lease]) -> None:
         await lease.extend()
 
 
-async def _roll_back(
+async def _release_acquired_locks(
     scope: LeaseScope, controllers: list[LeaseController], error: BaseException
 ) -> None:
     """Release the locks acquired so far, because the remaining locks could not be acquired."""
@@ -237,7 +241,9 @@ async def _roll_back(
         controller.add_loss_note(error)
 
 
-def _make_skipped_timeout_error(name: str, acquired_count: int, total_count: int) -> LockTimeout:
+def _make_timeout_error_for_skipped_lock(
+    name: str, acquired_count: int, total_count: int
+) -> LockTimeout:
     """Build the error for a lock that was skipped because `wait_timeout` had already passed."""
     return LockTimeout(
         f"Timed out acquiring lock {name!r}: wait_timeout was used up by the first "

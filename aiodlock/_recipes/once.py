@@ -51,7 +51,9 @@ class OnceRunner:
         """Return the cached result for `name`, or call `function` and cache its result."""
         try:
             async with self._make_lock(name) as lease:
-                stored, result = self._serialize(name, lease.fencing_token, await function())
+                stored, result = self._encode_and_verify(
+                    name, lease.fencing_token, await function()
+                )
                 lease.check()
                 try:
                     await get_controller(lease).store_result(
@@ -77,7 +79,7 @@ class OnceRunner:
             )
             raise
 
-    def _serialize(self, name: str, fencing_token: int, value: object) -> tuple[str, Any]:
+    def _encode_and_verify(self, name: str, fencing_token: int, value: object) -> tuple[str, Any]:
         """Return the text to store for `value`, and the result of loading that text again."""
         try:
             stored = f"{fencing_token}{self._encode(value)}"

@@ -32,7 +32,7 @@ _DENIED_BACKOFF: Final = Backoff(initial=0.5, maximum=5)
 _DENIED_LOG_INTERVAL_S: Final = 60.0
 
 
-class StandbyPolicy(LockPolicy):
+class RefusalCallbackPolicy(LockPolicy):
     """The policy for an exclusive lock that calls `callback` whenever the lock is unavailable."""
 
     def __init__(self, callback: Callable[[Refused], None]) -> None:
@@ -42,7 +42,7 @@ class StandbyPolicy(LockPolicy):
         self._callback(refused)
 
 
-class AccessBackoff:
+class AccessDeniedBackoff:
     """Delays retries while the server denies access, for example while credentials are rotated."""
 
     def __init__(self, name: str) -> None:
@@ -63,7 +63,7 @@ class AccessBackoff:
         self._denials += 1
 
 
-class StaleCooldownMonitor:
+class CooldownShortener:
     """Makes a job follow its new schedule after the `every` option has been reduced.
 
     After each run, a job's lock stays in cooldown until the next run is due. If that run used a
@@ -104,10 +104,10 @@ class StaleCooldownMonitor:
             while True:
                 delay = interval
                 with contextlib.suppress(LockError):
-                    delay = min(interval, await self._end_overdue_cooldown())
+                    delay = min(interval, await self._end_cooldown_if_run_is_due())
                 await asyncio.sleep(delay)
 
-    async def _end_overdue_cooldown(self) -> float:
+    async def _end_cooldown_if_run_is_due(self) -> float:
         """End the lock's cooldown early if `every` seconds have passed since the last run began.
 
         Returns:

@@ -56,7 +56,7 @@ class StaleFenceError(LockError):
     """
 
     def __init__(self, *, name: str, fencing_token: int, stored_token: int | None) -> None:
-        message = _format_stale_message(name, fencing_token, stored_token)
+        message = _format_stale_fence_message(name, fencing_token, stored_token)
         super().__init__(message, name=name)
         self.fencing_token = fencing_token
         self.stored_token = stored_token
@@ -90,7 +90,7 @@ def _validate_fencing_token(token: int) -> None:
         raise ValueError(f"fencing_token must be from 1 to 2**63 - 1; got {token!r}")
 
 
-def _format_stale_message(name: str, token: int, stored: int | None) -> str:
+def _format_stale_fence_message(name: str, token: int, stored: int | None) -> str:
     if stored is None:
         return f"Fence {name!r} has not been claimed; call claim() with fencing token {token} first"
     if stored == token:

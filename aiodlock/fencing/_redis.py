@@ -93,7 +93,7 @@ class RedisFence:
             _CLAIM_SCRIPT, self.key(grant.name), grant.fencing_token, _generate_request_id()
         )
         if stored is not None:
-            raise _make_stale_error(grant, stored)
+            raise _make_stale_fence_error(grant, stored)
 
     async def write(self, lease: SupportsFencing, *commands: Sequence[CommandArg]) -> list[Any]:
         """Run `commands` only if the fence still contains the lease's fencing token.
@@ -166,7 +166,7 @@ class RedisFence:
             raise reply
         succeeded, payload = reply
         if not succeeded:
-            raise _make_stale_error(to_grant(lease), payload)
+            raise _make_stale_fence_error(to_grant(lease), payload)
         return list(payload)
 
     async def claim_once(self, name: str, *, ttl: float | None = None) -> bool:
@@ -218,7 +218,7 @@ def _generate_request_id() -> str:
     return secrets.token_hex(8)
 
 
-def _make_stale_error(grant: Grant, stored: str | bytes | None) -> StaleFenceError:
+def _make_stale_fence_error(grant: Grant, stored: str | bytes | None) -> StaleFenceError:
     return StaleFenceError(
         name=grant.name,
         fencing_token=grant.fencing_token,

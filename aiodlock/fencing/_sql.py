@@ -179,11 +179,11 @@ class SqlFence:
         Raises:
             RuntimeError, TypeError, ValueError, Exception: The same as for `claim`.
         """
-        adapter = await self._get_adapter(connection, validate_name(name))
+        adapter = await self._create_transaction_adapter(connection, validate_name(name))
         return await self._execute(adapter, _CLAIM_ONCE_SQL, name) is not None
 
     async def _execute_fenced(self, connection: object, statement: str, grant: Grant) -> None:
-        adapter = await self._get_adapter(connection, grant.name)
+        adapter = await self._create_transaction_adapter(connection, grant.name)
         if await self._execute(adapter, statement, grant.name, grant.fencing_token) is None:
             stored = await self._execute(adapter, _SELECT_TOKEN_SQL, grant.name)
             raise StaleFenceError(
@@ -192,7 +192,7 @@ class SqlFence:
                 stored_token=None if stored is None else int(stored[0]),
             )
 
-    async def _get_adapter(self, connection: object, name: str) -> SqlAdapter:
+    async def _create_transaction_adapter(self, connection: object, name: str) -> SqlAdapter:
         if "\0" in name:  # PostgreSQL's TEXT type cannot store NUL.
             raise ValueError(f"'name' must not contain NUL in a SQL database; got {name!r}")
         adapter = await create_sql_adapter(connection)

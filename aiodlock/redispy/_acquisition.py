@@ -54,7 +54,7 @@ class RedisPyAcquisition:
         self._client = client
         self._key = key
         self._timeout_ms = timeout_ms
-        self._claim_token = _make_claim_token(token)
+        self._claim_token = _generate_unique_token(token)
         self._has_custom_token = token is not None
         self._claim_deadline = 0.0
         self.token = self._claim_token if token is None else token
@@ -82,7 +82,10 @@ class RedisPyAcquisition:
             redis.RedisError, OSError: The request failed. Before raising the error, this method
                 waits at most 1 s for the attempt to be rolled back.
         """
-        request, name = _start_request(self._claim_lock(), "acquire"), decode_key(self._key)
+        request, name = (
+            _start_request(self._send_acquire_requests(), "acquire"),
+            decode_key(self._key),
+        )
         try:
             await _wait_for_request(request, deadline=response_deadline)
         except asyncio.CancelledError:
@@ -104,7 +107,7 @@ class RedisPyAcquisition:
                 raise cancelled
         return request.result()
 
-    async def _claim_lock(self) -> float | None:
+    async def _send_acquire_requests(self) -> float | None:
         claimed_at = clock.now()
         is_two_step = self._timeout_ms is None or self._has_custom_token
         ttl_ms = CLAIM_TTL_MS if is_two_step else self._timeout_ms
@@ -114,13 +117,15 @@ class RedisPyAcquisition:
         is_claimed, remaining_ms = reply.value
         if is_claimed:
             return (
-                await self._settle_claim(clock.compute_deadline(claimed_at, CLAIM_TTL_MS))
+                await self._replace_claim_with_token(
+                    clock.compute_deadline(claimed_at, CLAIM_TTL_MS)
+                )
                 if is_two_step
                 else None
             )
         return math.inf if remaining_ms == -1 else remaining_ms / 1000
 
-    async def _settle_claim(self, claim_deadline: float) -> float | None:
+    async def _replace_claim_with_token(self, claim_deadline: float) -> float | None:
         self._claim_deadline = claim_deadline
         ttl_ms = "" if self._timeout_ms is None else str(self._timeout_ms)
         reply = await run_script(
@@ -154,7 +159,7 @@ def decode_key(key: RedisKey) -> str:
     return key.decode(errors="backslashreplace") if isinstance(key, bytes) else str(key)
 
 
-def _make_claim_token(token: bytes | None) -> bytes:
+def _generate_unique_token(token: bytes | None) -> bytes:
     """Return a unique token. If the user gave a token, it is added as a prefix for debugging."""
     unique = uuid.uuid4().hex.encode()
     return unique if token is None else token + b":claim:" + unique

@@ -19,7 +19,7 @@ from .._backends.redis.connection.sentinel import execute_on_primary, uses_senti
 from .._core.tasks import get_current_task_or_none
 from ._acquisition import RedisPyAcquisition, decode_key, release_lock
 from ._scripts import LuaScript, RedisClient, run_script
-from ._tokens import OwnerTask, SharedToken, TaskLocalTokens
+from ._tokens import OwnerTask, SharedTokenStore, TaskLocalTokenStore
 from ._wait_queue import LocalWaitQueue
 
 _log = logging.getLogger("aiodlock")
@@ -66,7 +66,7 @@ class Lock(RedisPyLock):
         ValueError: `redis` uses `protocol=3`, and redis-py is older than 6.2.
     """
 
-    local: TaskLocalTokens | SharedToken
+    local: TaskLocalTokenStore | SharedTokenStore
 
     def __init__(
         self,
@@ -95,7 +95,7 @@ class Lock(RedisPyLock):
             thread_local=thread_local,
         )
         self.raise_on_release_error = raise_on_release_error  # redis-py 5 lacks this option.
-        self.local = TaskLocalTokens() if thread_local else SharedToken()
+        self.local = TaskLocalTokenStore() if thread_local else SharedTokenStore()
 
     async def __aenter__(self) -> Self:
         """Acquire the lock, or raise redis-py's `LockError`."""
@@ -218,7 +218,7 @@ class Lock(RedisPyLock):
             redis.LockNotOwnedError: The lock was lost.
             redis.RedisError, OSError: The server did not respond, or returned an error.
         """
-        return self._extend(self._require_token("extend"), additional_time, replace_ttl)
+        return self._extend(self._get_token_for_extension("extend"), additional_time, replace_ttl)
 
     async def do_extend(self, additional_time: float, replace_ttl: bool) -> Literal[True]:
         """Like `extend`, but skip the local checks that the lock is acquired and has a `timeout`.
@@ -233,7 +233,7 @@ class Lock(RedisPyLock):
         Raises the same errors as `extend`. If the call is cancelled, the server may still reset the
         TTL.
         """
-        return self._reacquire(self._require_token("reacquire"))
+        return self._reacquire(self._get_token_for_extension("reacquire"))
 
     async def do_reacquire(self) -> Literal[True]:
         """Like `reacquire`, but skip the local checks that the lock is held and has a `timeout`.
@@ -271,7 +271,7 @@ class Lock(RedisPyLock):
         self, acquisition: RedisPyAcquisition, sleep: float, wait_timeout: float
     ) -> bool:
         loop = asyncio.get_running_loop()
-        queues = _get_wait_queues(loop, self.redis)
+        queues = _get_or_create_wait_queues(loop, self.redis)
         queue = queues.setdefault(self._key, LocalWaitQueue())
         try:
             return await queue.wait(acquisition, sleep, loop.time() + wait_timeout)
@@ -306,7 +306,7 @@ class Lock(RedisPyLock):
 
     def _on_released(self, token: bytes) -> None:
         self.local.discard(token)
-        queue = _get_wait_queues(asyncio.get_running_loop(), self.redis).get(self._key)
+        queue = _get_or_create_wait_queues(asyncio.get_running_loop(), self.redis).get(self._key)
         if queue is not None:
             queue.on_released()
 
@@ -324,7 +324,7 @@ class Lock(RedisPyLock):
             raise self._make_not_owned_error("reacquire")
         return True
 
-    def _require_token(self, action: str) -> bytes:
+    def _get_token_for_extension(self, action: str) -> bytes:
         token = self.local.token
         if token is None:
             raise self._make_error(f"Cannot {action} an unlocked lock")
@@ -362,6 +362,6 @@ class Lock(RedisPyLock):
         )
 
 
-def _get_wait_queues(loop: asyncio.AbstractEventLoop, client: RedisClient) -> WaitQueues:
+def _get_or_create_wait_queues(loop: asyncio.AbstractEventLoop, client: RedisClient) -> WaitQueues:
     clients = _wait_queues.setdefault(loop, weakref.WeakKeyDictionary())
     return clients.setdefault(client, {})

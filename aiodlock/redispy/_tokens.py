@@ -12,7 +12,7 @@ from .._core.tasks import get_current_task_or_none
 OwnerTask = asyncio.Task[Any] | None
 
 
-class TaskLocalTokens(SimpleNamespace):
+class TaskLocalTokenStore(SimpleNamespace):
     """Stores a separate lock token for each task. Used as `lock.local` by default.
 
     A task that has never tried to acquire this lock object gets the token that was stored most
@@ -66,7 +66,7 @@ class TaskLocalTokens(SimpleNamespace):
             self._latest_token = None
 
 
-class SharedToken(SimpleNamespace):
+class SharedTokenStore(SimpleNamespace):
     """Stores one lock token for all tasks. Used as `lock.local` if `thread_local` is False."""
 
     def __init__(self) -> None:

@@ -483,7 +483,7 @@ async def test_wait_queue_is_removed_with_its_last_waiter(redis: Redis) -> None:
     for number in range(50):
         async with redis.lock(f"{NAME}:{number}", **DROP_IN_OPTIONS):
             pass
-    assert not _lock._get_wait_queues(asyncio.get_running_loop(), redis)
+    assert not _lock._get_or_create_wait_queues(asyncio.get_running_loop(), redis)
 
 
 @pytest.mark.deep

@@ -23,7 +23,7 @@ from ..._core import clock
 from ..._core.errors import LeaseLostError, LockError, NotAllowedError, ServerUnreachable
 from ..._core.lease import Lease
 from ..._core.options import Backoff
-from ..standby import AccessBackoff
+from ..standby import AccessDeniedBackoff
 from .group import PartitionGroup, compute_quota, list_members_by_age
 from .item_source import ItemProvider, ItemSource, wait_and_clear
 from .worker import ItemWorker, ServeFunction
@@ -62,7 +62,7 @@ class PartitionMember:
         self._item_source = ItemSource(group, provider, refresh_interval, self._on_items_changed)
         self._serve = serve
         self._retry = retry
-        self._access_backoff = AccessBackoff(group.name)
+        self._access_denied_backoff = AccessDeniedBackoff(group.name)
         self.joined: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._tasks = asyncio.TaskGroup()
         self._member_tokens: list[str] = []
@@ -128,7 +128,7 @@ class PartitionMember:
             except NotAllowedError as error:
                 if not self.joined.done():
                     raise
-                await self._access_backoff.wait(error)
+                await self._access_denied_backoff.wait(error)
 
     async def _run_balance_loop(self, lease: Lease) -> None:
         while True:
@@ -137,7 +137,7 @@ class PartitionMember:
             except ServerUnreachable:
                 await wait_and_clear(self._wakeup, _BALANCE_INTERVAL_S)
             except NotAllowedError as error:
-                await self._access_backoff.wait(error)
+                await self._access_denied_backoff.wait(error)
 
     async def _verify_item_leases(self) -> None:
         """Find out whether any item's lease has been lost, by extending each lease.
@@ -175,7 +175,7 @@ class PartitionMember:
             if self._member_tokens:  # Skip the reload right after joining.
                 self._item_source.reload_requested.set()
             self._member_tokens = member_tokens
-            self._reset_search()
+            self._restart_free_item_search()
         deadline = clock.now() + min(_BALANCE_INTERVAL_S, snapshot.holders[0].ttl_left or 0.0)
         target_count = compute_quota(
             len(self._item_source.locks), len(member_tokens), member_tokens.index(lease.owner_token)
@@ -196,7 +196,7 @@ class PartitionMember:
         now = clock.now()
         due = sorted(
             (check_at, name)
-            for name, check_at in self._get_unassigned_items().items()
+            for name, check_at in self._get_unassigned_check_times().items()
             if check_at <= now
         )
         for start in range(0, len(due), _INSPECT_BATCH_SIZE):
@@ -213,7 +213,7 @@ class PartitionMember:
                 or clock.now() > now + _BALANCE_INTERVAL_S
             ):
                 break
-        return min(self._get_unassigned_items().values(), default=math.inf)
+        return min(self._get_unassigned_check_times().values(), default=math.inf)
 
     async def _claim_orphaned_items(self) -> None:
         """Acquire items that have had no owner for a long time, even if that exceeds the quota.
@@ -227,7 +227,7 @@ class PartitionMember:
             # group.
             grace_period_s = max(self._group.join_lock.ttl, 4 * self._compute_search_interval())
             await asyncio.sleep(max(grace_period_s, self._item_source.refresh_interval))
-            unassigned = list(self._get_unassigned_items())
+            unassigned = list(self._get_unassigned_check_times())
             free_items = await self._find_free_items(
                 random.sample(unassigned, min(len(unassigned), _INSPECT_BATCH_SIZE))
             )
@@ -254,7 +254,7 @@ class PartitionMember:
         """
         async with asyncio.TaskGroup() as tasks:
             checks = {name: tasks.create_task(self._is_free(name)) for name in item_names}
-        unassigned = self._get_unassigned_items()
+        unassigned = self._get_unassigned_check_times()
         return [name for name, check in checks.items() if check.result() and name in unassigned]
 
     async def _is_free(self, name: str) -> bool:
@@ -287,10 +287,10 @@ class PartitionMember:
         self._stop_workers(
             name for name in self._list_assigned_items() if name not in self._item_source.locks
         )
-        self._reset_search()
+        self._restart_free_item_search()
         self._wakeup.set()
 
-    def _reset_search(self) -> None:
+    def _restart_free_item_search(self) -> None:
         """Restart the search for free items, so that every item is checked again immediately.
 
         Items that this member held before are checked first. The rest are checked in random order,
@@ -342,7 +342,7 @@ class PartitionMember:
     def _list_assigned_items(self) -> list[str]:
         return [name for name, (worker, _) in self._workers.items() if not worker.is_stopping]
 
-    def _get_unassigned_items(self) -> dict[str, float]:
+    def _get_unassigned_check_times(self) -> dict[str, float]:
         return {
             name: check_at
             for name, check_at in self._next_check_at.items()

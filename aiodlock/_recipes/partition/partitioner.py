@@ -76,7 +76,7 @@ class Partitioner:
             raise RuntimeError(f"Partitioner {self.name!r} has already been entered")
         member = self._member = self._make_member()
         self._task = asyncio.create_task(member.run(), name=f"aiodlock partition {self.name!r}")
-        self._task.add_done_callback(self._on_member_done)
+        self._task.add_done_callback(self._on_member_task_done)
         try:
             await asyncio.wait((member.joined, self._task), return_when=asyncio.FIRST_COMPLETED)
             if self._task.done():
@@ -119,7 +119,7 @@ class Partitioner:
     def __repr__(self) -> str:
         return f"<Partitioner {self.name!r} owned={len(self.owned)}>"
 
-    def _on_member_done(self, task: asyncio.Task[None]) -> None:
+    def _on_member_task_done(self, task: asyncio.Task[None]) -> None:
         """Cancel the `async with` block if the background task has failed.
 
         Otherwise the service would keep running without serving any items.

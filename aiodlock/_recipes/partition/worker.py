@@ -92,7 +92,7 @@ class ItemWorker(JobRunner):
         self.is_stopping, was_held, cancelled = True, self.lease.is_held, None
         warning_delay_s = min(_STUCK_WARNING_DELAY_S, self._lock.ttl)
         warning_timer = asyncio.get_running_loop().call_later(
-            warning_delay_s, self._warn_stuck, warning_delay_s
+            warning_delay_s, self._warn_serve_still_running, warning_delay_s
         )
         while not work_task.done():
             try:
@@ -105,7 +105,7 @@ class ItemWorker(JobRunner):
         warning_timer.cancel()
         return cancelled
 
-    def _warn_stuck(self, seconds: float) -> None:
+    def _warn_serve_still_running(self, seconds: float) -> None:
         _log.warning(
             "serve() for %r is still running %g s after it was cancelled; "
             "the lock is not released until it ends",
