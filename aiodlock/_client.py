@@ -22,16 +22,16 @@ from ._core.lock import AcquireContextManager, Lock
 from ._core.options import (
     UNSET,
     Backoff,
+    CommonLockOptions,
     LockOptions,
     ResolvedOptions,
-    SharedLockOptions,
     Unset,
     resolve_wait_timeout,
 )
 from ._core.policy import EXCLUSIVE_POLICY
 from ._core.runtime import SCOPE_EXIT_TIMEOUT_S, ClientRuntime
 from ._core.tasks import (
-    can_await,
+    can_await_during_exit,
     get_current_task_or_none,
     get_running_loop_or_none,
     wait_shielded,
@@ -289,7 +289,7 @@ class LockClient:
             hold_at_least=hold_at_least,
         )
         policy = REENTRANT_POLICY if validate_reentrant(reentrant) else EXCLUSIVE_POLICY
-        return Lock(self._get_runtime, validate_stable_name(name), options, policy)
+        return Lock(self._get_or_create_runtime, validate_stable_name(name), options, policy)
 
     def all(
         self,
@@ -408,7 +408,7 @@ class LockClient:
             TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: The backend is Redlock, etcd or ZooKeeper.
         """
-        self._factory.require(Feature.HAND_OVER, "adopt()")
+        self._factory.check_feature_supported(Feature.HAND_OVER, "adopt()")
         parsed_ticket = Ticket.parse(ticket)
         options = self._resolve_options(
             ttl=ttl,
@@ -418,7 +418,7 @@ class LockClient:
             hold_at_least=hold_at_least,
         )
         return Lock(
-            self._get_runtime, parsed_ticket.name, options, AdoptionPolicy(parsed_ticket)
+            self._get_or_create_runtime, parsed_ticket.name, options, AdoptionPolicy(parsed_ticket)
         ).acquire(wait_timeout=0)
 
     def run(
@@ -473,12 +473,14 @@ class LockClient:
             UnsupportedFeatureError: `every` is given and the backend is ZooKeeper.
         """
         if every is not None:
-            self._factory.require(Feature.COOLDOWN, "run(every=...)")
+            self._factory.check_feature_supported(Feature.COOLDOWN, "run(every=...)")
         options = self._resolve_options(ttl=ttl, wait_timeout=None, max_hold=max_hold)
         if max_hold is not None:
             options = options._replace(max_hold=max_hold + options.ttl)
         options = options._replace(is_standby=True)
-        make_lock = functools.partial(Lock, self._get_runtime, validate_stable_name(name), options)
+        make_lock = functools.partial(
+            Lock, self._get_or_create_runtime, validate_stable_name(name), options
+        )
         validate_async_function(work, "run()", "the lease as its only argument", 1)
         return JobRunner(make_lock, work, every=every, retry=retry, max_hold=max_hold).run()
 
@@ -534,9 +536,11 @@ class LockClient:
             UnsupportedFeatureError: The backend is etcd or ZooKeeper.
         """
         # A partition group counts its members by having each one hold a read lock.
-        self._factory.require(Feature.READ_WRITE, "partition()")
+        self._factory.check_feature_supported(Feature.READ_WRITE, "partition()")
         group = PartitionGroup(
-            self._get_runtime, name, self._resolve_options(ttl=ttl, wait_timeout=wait_timeout)
+            self._get_or_create_runtime,
+            name,
+            self._resolve_options(ttl=ttl, wait_timeout=wait_timeout),
         )
         refresh, retry = validate_ttl("refresh", refresh), validate_retry(retry)
         if names is None and serve is None:
@@ -560,7 +564,7 @@ class LockClient:
             lambda: PartitionMember(group, names, serve, refresh_interval=refresh, retry=retry),
         )
 
-    def reader(self, name: str, **options: Unpack[SharedLockOptions]) -> ReadLock:
+    def reader(self, name: str, **options: Unpack[CommonLockOptions]) -> ReadLock:
         """Create a read lock, which is shared with other readers and excludes writers.
 
         Does not contact the server.
@@ -574,12 +578,12 @@ class LockClient:
             TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: The backend is etcd or ZooKeeper.
         """
-        self._factory.require(Feature.READ_WRITE, "reader()")
+        self._factory.check_feature_supported(Feature.READ_WRITE, "reader()")
         return ReadLock(
-            self._get_runtime, *self._resolve_shared_arguments(name, options), READ_POLICY
+            self._get_or_create_runtime, *self._resolve_name_and_options(name, options), READ_POLICY
         )
 
-    def writer(self, name: str, **options: Unpack[SharedLockOptions]) -> WriteLock:
+    def writer(self, name: str, **options: Unpack[CommonLockOptions]) -> WriteLock:
         """Create a write lock, which excludes readers and other writers.
 
         Does not contact the server.
@@ -592,15 +596,15 @@ class LockClient:
             TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: The backend is etcd or ZooKeeper.
         """
-        self._factory.require(Feature.READ_WRITE, "writer()")
+        self._factory.check_feature_supported(Feature.READ_WRITE, "writer()")
         return WriteLock(
-            self._get_runtime,
-            *self._resolve_shared_arguments(name, options),
+            self._get_or_create_runtime,
+            *self._resolve_name_and_options(name, options),
             WRITE_POLICY,
         )
 
     def semaphore(
-        self, name: str, *, permits: int, **options: Unpack[SharedLockOptions]
+        self, name: str, *, permits: int, **options: Unpack[CommonLockOptions]
     ) -> Semaphore:
         """Create a semaphore, which admits up to `permits` holders at a time.
 
@@ -617,8 +621,10 @@ class LockClient:
             UnsupportedFeatureError: The backend is Redlock, etcd or ZooKeeper.
         """
         permits = validate_permits(permits)
-        self._factory.require(Feature.SEMAPHORE, "semaphore()")
-        return Semaphore(self._get_runtime, *self._resolve_shared_arguments(name, options), permits)
+        self._factory.check_feature_supported(Feature.SEMAPHORE, "semaphore()")
+        return Semaphore(
+            self._get_or_create_runtime, *self._resolve_name_and_options(name, options), permits
+        )
 
     def locked(
         self, template: str, **options: Unpack[LockOptions]
@@ -654,7 +660,7 @@ class LockClient:
         keep: float,
         dumps: Callable[[Any], str | bytes] = json.dumps,
         loads: Callable[[Any], Any] = json.loads,
-        **options: Unpack[SharedLockOptions],
+        **options: Unpack[CommonLockOptions],
     ) -> Callable[[Callable[_P, Awaitable[_T]]], Callable[_P, Coroutine[Any, Any, _T]]]:
         """Return a decorator that runs an async function once per name and caches its result.
 
@@ -692,13 +698,16 @@ class LockClient:
                 or if a template field is None, empty, or a secret that prints as asterisks. Write
                 `{field!r}` to allow None and empty values.
         """
-        self._factory.require(Feature.ONCE, "once()")
+        self._factory.check_feature_supported(Feature.ONCE, "once()")
         keep = validate_seconds("keep", keep, minimum=0.1, maximum=clock.MAX_TTL_S)
-        _, resolved_options = self._resolve_shared_arguments("options are checked here", options)
+        _, resolved_options = self._resolve_name_and_options("options are checked here", options)
 
         def make_lock(name: str) -> Lock:
             return Lock(
-                self._get_runtime, validate_stable_name(name), resolved_options, ONCE_POLICY
+                self._get_or_create_runtime,
+                validate_stable_name(name),
+                resolved_options,
+                ONCE_POLICY,
             )
 
         def validate(function: Callable[..., Any]) -> None:
@@ -742,7 +751,7 @@ class LockClient:
         if self._close_task is not None:
             raise RuntimeError("The LockClient is being closed")
         self._is_closed = False
-        self._get_runtime()
+        self._get_or_create_runtime()
         return self
 
     async def __aexit__(
@@ -751,7 +760,7 @@ class LockClient:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        if can_await(error):
+        if can_await_during_exit(error):
             await self.aclose()
         elif self._runtime is not None and get_running_loop_or_none() is self._runtime.loop:
             self._start_closing()
@@ -762,11 +771,11 @@ class LockClient:
         state = "closed" if self._is_closed else "new" if self._runtime is None else "open"
         return f"<LockClient {state} prefix={self._prefix!r}>"
 
-    def _resolve_shared_arguments(
-        self, name: str, options: SharedLockOptions
+    def _resolve_name_and_options(
+        self, name: str, options: CommonLockOptions
     ) -> tuple[str, ResolvedOptions]:
         """Validate and return the name and options for a shared lock or for `once`."""
-        unknown = options.keys() - SharedLockOptions.__annotations__.keys()
+        unknown = options.keys() - CommonLockOptions.__annotations__.keys()
         if unknown:
             raise TypeError(f"Got an unexpected keyword argument {min(unknown)!r}")
         return validate_stable_name(name), self._resolve_options(**options)
@@ -797,7 +806,7 @@ class LockClient:
         if retry is not None and not isinstance(retry, Backoff):
             raise TypeError(f"retry must be a Backoff or None; got {retry!r}")
         if hold_at_least is not None:
-            self._factory.require(Feature.COOLDOWN, "hold_at_least")
+            self._factory.check_feature_supported(Feature.COOLDOWN, "hold_at_least")
         return ResolvedOptions(
             ttl=ttl,
             wait_timeout=resolve_wait_timeout(wait_timeout, self._wait_timeout),
@@ -809,7 +818,7 @@ class LockClient:
             hold_at_least=validate_hold_at_least(hold_at_least, max_hold),
         )
 
-    def _get_runtime(self) -> ClientRuntime:
+    def _get_or_create_runtime(self) -> ClientRuntime:
         """Return the runtime for the running event loop, creating it on first use.
 
         Raises:
@@ -839,7 +848,7 @@ class LockClient:
         )
         runtime.detach()
         self._runtime = None
-        self._factory.reset()
+        self._factory.recreate_resources()
 
     def _start_closing(self) -> asyncio.Task[None]:
         self._clear_stale_close_task()
@@ -859,7 +868,7 @@ class LockClient:
         if close_task is not None and (close_task.done() or close_task.get_loop().is_closed()):
             self._close_task = None
             if not close_task.done():
-                self._factory.reset()
+                self._factory.recreate_resources()
 
     def _create_runtime(self) -> ClientRuntime:
         client_id = tokens.generate_client_id()

@@ -74,7 +74,7 @@ class TrialContext:
         return name, self.adapter.create_handle(name, ttl_s)
 
     async def key_exists(self, name: str) -> bool:
-        return bool(await self.redis.exists(self.adapter.key_for(name)))
+        return bool(await self.redis.exists(self.adapter.get_storage_key(name)))
 
     async def describe_final_state(self, name: str) -> str:
         """Wait for background cleanup, then report whether the lock is still held."""

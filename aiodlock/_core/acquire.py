@@ -95,7 +95,7 @@ class OutageLogger:
         )
 
 
-class AcquireContext(Protocol):
+class RuntimeForAcquireLoop(Protocol):
     """The part of `ClientRuntime` that an acquire loop uses."""
 
     backend: Backend
@@ -125,7 +125,7 @@ class AcquireLoop:
 
     def __init__(
         self,
-        context: AcquireContext,
+        context: RuntimeForAcquireLoop,
         name: str,
         policy: LockPolicy,
         options: ResolvedOptions,
@@ -136,7 +136,7 @@ class AcquireLoop:
         self.policy = policy
         self.acquisition = context.create_acquisition(name, policy)
         self._options = options
-        self._timings = clock.get_timings(options.ttl)
+        self._timings = clock.get_lock_timings(options.ttl)
         self._is_single_attempt = wait_timeout == 0
         self._started_at = self._last_response_at = clock.now()
         if wait_timeout is None:
@@ -174,13 +174,13 @@ class AcquireLoop:
             # A waiter without a timeout makes its "last" attempt after a long outage. If the server
             # responds to that attempt, the outage is over, so keep waiting.
             if is_last_attempt and (self._deadline < math.inf or self._is_timed_out()):
-                raise self._make_final_error()
+                raise self._make_timeout_or_outage_error()
             # With wait_timeout=0, retry only if the request was sent but got no response, and the
             # deadline has not passed yet.
             if self._is_single_attempt and (
                 self._last_error is None or not self.acquisition.was_sent or self._is_timed_out()
             ):
-                raise self._make_final_error()
+                raise self._make_timeout_or_outage_error()
             self._raise_if_closed()
             self.has_waited = True
             await self._sleep()
@@ -233,7 +233,7 @@ class AcquireLoop:
         """Return the number of seconds until the next attempt."""
         raise NotImplementedError
 
-    def _make_final_error(self) -> LockTimeout | ServerUnreachable:
+    def _make_timeout_or_outage_error(self) -> LockTimeout | ServerUnreachable:
         name, refused, error = self.acquisition.name, self._last_refusal, self._last_error
         if refused is not None and (error is None or not self._is_refusal_stale):
             return make_timeout_error(name, refused, clock.now() - self._started_at)
@@ -386,7 +386,7 @@ class RetryAcquireLoop(AcquireLoop):
     _backoff_count = 0
 
     async def _sleep(self) -> None:
-        await self._release_attempt()
+        await self._clean_up_failed_attempt()
         await super()._sleep()
         self._raise_if_closed()
 
@@ -397,7 +397,7 @@ class RetryAcquireLoop(AcquireLoop):
             self._backoff_count - 1, random.random()
         )
 
-    async def _release_attempt(self) -> None:
+    async def _clean_up_failed_attempt(self) -> None:
         """Unlock the nodes that the last attempt locked, and create a new owner token."""
         # Errors can be ignored here. If a node does not respond, its key expires after the TTL.
         timeout = min(
@@ -419,7 +419,7 @@ def make_timeout_error(name: str, refused: Refused, waited_s: float) -> LockTime
         )
     return LockTimeout(
         f"Timed out acquiring lock {name!r} after {round(waited_s, 2):g} s "
-        f"(held by {_annotate_holder(holder)}, {refused.waiters} waiting){hint}",
+        f"(held by {_format_holder_for_message(holder)}, {refused.waiters} waiting){hint}",
         name=name,
         holder=holder,
         ttl_left=refused.ttl_left,
@@ -439,7 +439,7 @@ def log_long_wait(name: str, refused: Refused, waited_s: float) -> bool:
         "Still waiting for lock %r after %.0f s: held by %s %s",
         name,
         waited_s,
-        _annotate_holder(holder),
+        _format_holder_for_message(holder),
         remaining,
         extra={
             "lock_name": name,
@@ -452,7 +452,7 @@ def log_long_wait(name: str, refused: Refused, waited_s: float) -> bool:
     return True
 
 
-def _annotate_holder(holder: str) -> str:
+def _format_holder_for_message(holder: str) -> str:
     """Format `holder` for a message. Point out if it is a parent `aiodlock run` process."""
     is_parent_process = holder in os.environ.get("AIODLOCK_HOLDERS", "").split()
     return f"the parent `aiodlock run` process {holder}" if is_parent_process else holder

@@ -21,7 +21,7 @@ from .errors import (
     UnsupportedFeatureError,
     WrongLockTypeError,
 )
-from .tokens import Access, Ticket, parse_access, parse_value
+from .tokens import Access, Ticket, parse_access_mode, parse_lock_value
 
 # `StateT` is the type of `Acquisition.backend_state`. It defaults to `Any` so that code outside the
 # backends can omit the type argument. The `TypeVar` comes from `typing_extensions` because
@@ -73,7 +73,7 @@ class Acquisition(Generic[StateT]):
         self.is_shared = is_shared
         self.was_sent = was_sent
 
-    def get_state(self) -> StateT:
+    def get_backend_state(self) -> StateT:
         """Return `backend_state`, which must have been set by an earlier request."""
         assert self.backend_state is not None
         return self.backend_state
@@ -102,7 +102,7 @@ class Granted(NamedTuple):
     """The response to an attempt that acquired the lock.
 
     Attributes:
-        value: The string that identifies the lease, as built by `tokens.format_value`.
+        value: The string that identifies the lease, as built by `tokens.format_lock_value`.
         fencing_token: The lease's fencing token, or None for Redlock with `fencing=False`.
         deadline: The time on the local clock until which the lease is valid.
     """
@@ -188,10 +188,10 @@ class HolderRecord(NamedTuple):
         Use this only for backends whose fencing tokens approximate the time of the acquisition in
         microseconds.
         """
-        parsed = parse_value(value)
+        parsed = parse_lock_value(value)
         if parsed is None:
             return cls(value, ttl_left, None, None)
-        access = "reading" if is_downgraded else parse_access(parsed.owner_token)
+        access = "reading" if is_downgraded else parse_access_mode(parsed.owner_token)
         age_us = now_us - parsed.fencing_token
         held_for = age_us / 1e6 if age_us >= 0 and parsed.fencing_token else None
         return cls(value, ttl_left, parsed.fencing_token or None, access, held_for)
@@ -199,7 +199,7 @@ class HolderRecord(NamedTuple):
     @property
     def owner_token(self) -> str:
         """The holder's owner token. With Redlock, it is the same on every node."""
-        parsed = parse_value(self.value)
+        parsed = parse_lock_value(self.value)
         return parsed.owner_token if parsed else self.value
 
 
@@ -318,7 +318,7 @@ class NameListing(NamedTuple):
     errors: Mapping[str, str]
 
 
-class Observation(NamedTuple):
+class DiagnosticResult(NamedTuple):
     """The result of one diagnostic check.
 
     Attributes:
@@ -344,14 +344,14 @@ class Diagnosis(NamedTuple):
             it.
     """
 
-    observations: Sequence[Observation]
+    observations: Sequence[DiagnosticResult]
     is_reachable: bool = True
     includes_latency: bool = False
 
     @classmethod
     def from_results(cls, results: Iterable[tuple[str, str]]) -> Diagnosis:
         """Build a diagnosis from `(id, text)` pairs that are not specific to any one node."""
-        return cls([Observation(finding_id, text) for finding_id, text in results])
+        return cls([DiagnosticResult(finding_id, text) for finding_id, text in results])
 
 
 class Waiter(Protocol):
@@ -431,7 +431,7 @@ class Backend(ABC, Generic[StateT]):
         """Return the state of a lock. Also list its waiters if `include_waiters` is true."""
 
     @abstractmethod
-    def key_for(self, name: str) -> str:
+    def get_storage_key(self, name: str) -> str:
         """Return the key or path that stores the lock, for use with tools such as redis-cli."""
 
     @abstractmethod
@@ -496,7 +496,7 @@ class SupportsHandOver(Backend[StateT]):
         """If the lease is still held, replace it with a ticket that is valid for `ttl_ms`."""
 
 
-class SupportsResults(Backend[StateT]):
+class SupportsResultCache(Backend[StateT]):
     """A backend that implements `Feature.ONCE`."""
 
     @abstractmethod
@@ -506,11 +506,11 @@ class SupportsResults(Backend[StateT]):
         """If the lease is still held, atomically cache the result and release the lock."""
 
 
-class SupportsGuard(Backend[StateT]):
+class SupportsTransactionGuard(Backend[StateT]):
     """A backend that implements `Feature.GUARD`."""
 
     @abstractmethod
-    async def guard(
+    async def guard_transaction(
         self, lease: LeaseRef[StateT], connection: object, *, timeout: float
     ) -> NotOwned | None:
         """Keep others from acquiring the lock until the transaction on `connection` ends.
@@ -545,7 +545,7 @@ class BackendFactory(ABC):
     unsupported: Mapping[Feature, str] = {}
     """Maps each unsupported feature to a message that gives the reason and an alternative."""
 
-    def require(self, feature: Feature, operation: str) -> None:
+    def check_feature_supported(self, feature: Feature, operation: str) -> None:
         """Raise `UnsupportedFeatureError` for `operation` if `feature` is not supported."""
         if feature in self.unsupported:
             raise UnsupportedFeatureError(
@@ -567,7 +567,7 @@ class BackendFactory(ABC):
         """If the configured server is a cluster node, return a factory for the whole cluster."""
         return None
 
-    def reset(self) -> None:  # noqa: B027
+    def recreate_resources(self) -> None:  # noqa: B027
         """Replace the factory's resources, because the event loop that they used has closed."""
 
     def after_fork(self) -> object:  # noqa: B027

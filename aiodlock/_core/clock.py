@@ -18,14 +18,14 @@ MAX_WAITER_TTL_S: Final = 6.0
 _DRIFT_FACTOR: Final = 0.01
 _DRIFT_MARGIN_S: Final = 0.002
 
-# The watchdog divides time into 5 ms intervals, called steps. Leases that need extending in the
-# same step share one timer and one request. Long delays are rounded down more coarsely, to a
-# multiple of at least four steps. The rounding grows with the delay, so that leases with the same
-# delay are spread over no more than about 2000 different steps.
-TIMER_STEP_S: Final = 0.005
+# The watchdog divides time into 5 ms intervals, called ticks. Leases that need extending in the
+# same tick share one timer and one request. Long delays are rounded down more coarsely, to a
+# multiple of at least four ticks. The rounding grows with the delay, so that leases with the same
+# delay are spread over no more than about 2000 different ticks.
+TIMER_TICK_S: Final = 0.005
 _LONG_DELAY_S: Final = 0.2
-_LONG_DELAY_STEP_MULTIPLE: Final = 4
-_MAX_STEPS_PER_DELAY: Final = 2000
+_LONG_DELAY_TICK_MULTIPLE: Final = 4
+_MAX_TICKS_PER_DELAY: Final = 2000
 
 
 def _select_clock() -> Callable[[], float]:
@@ -80,7 +80,7 @@ class LockTimings(NamedTuple):
 
 # A process uses few distinct TTLs, so a small cache is enough.
 @functools.lru_cache(maxsize=64)
-def get_timings(ttl_s: float) -> LockTimings:
+def get_lock_timings(ttl_s: float) -> LockTimings:
     """Return the lease TTL and the queue entry TTL for a lock with a TTL of `ttl_s`."""
     waiter_ttl_s = compute_waiter_ttl(ttl_s)
     return LockTimings(to_milliseconds(ttl_s), waiter_ttl_s, to_milliseconds(waiter_ttl_s))
@@ -104,17 +104,17 @@ def apply_jitter(delay_s: float, random_value: float) -> float:
     return delay_s * (1 - 0.1 * random_value)
 
 
-def compute_due_step(now_s: float, delay_s: float) -> int:
-    """Return the time `now_s + delay_s`, rounded down and expressed in units of `TIMER_STEP_S`.
+def compute_due_tick(now_s: float, delay_s: float) -> int:
+    """Return the time `now_s + delay_s`, rounded down and expressed in units of `TIMER_TICK_S`.
 
     Leases for which this returns the same number can be extended in one request. The rounding is
     kept small, because extending too many leases at once would block the event loop.
     """
-    step = int((now_s + delay_s) / TIMER_STEP_S)
+    tick = int((now_s + delay_s) / TIMER_TICK_S)
     if delay_s <= _LONG_DELAY_S:
-        return step
-    return step - step % max(
-        _LONG_DELAY_STEP_MULTIPLE, int(delay_s / TIMER_STEP_S) // _MAX_STEPS_PER_DELAY
+        return tick
+    return tick - tick % max(
+        _LONG_DELAY_TICK_MULTIPLE, int(delay_s / TIMER_TICK_S) // _MAX_TICKS_PER_DELAY
     )
 
 

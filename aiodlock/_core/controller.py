@@ -48,9 +48,9 @@ from .backend import (
     OnceResult,
     Released,
     SupportsDowngrade,
-    SupportsGuard,
     SupportsHandOver,
-    SupportsResults,
+    SupportsResultCache,
+    SupportsTransactionGuard,
     TransientError,
     translate_errors,
 )
@@ -69,7 +69,7 @@ _EXTEND_RETRY_DELAY_S: Final = 0.05
 _RELEASE_RETRY_INTERVAL_S: Final = 1.0
 
 
-class LeaseContext(Protocol):
+class RuntimeForController(Protocol):
     """The part of `ClientRuntime` that a controller uses."""
 
     backend: Backend
@@ -94,8 +94,8 @@ class LeaseController:
     """Whether acquiring the lease took more than one attempt."""
     is_release_confirmed = False
     """Whether the server confirmed the release, and so also stored the cooldown, if any."""
-    due_step: int | None = None
-    """When the next extension is due, in units of `clock.TIMER_STEP_S`. None if not scheduled."""
+    due_tick: int | None = None
+    """When the next extension is due, in units of `clock.TIMER_TICK_S`. None if not scheduled."""
     reentrant_lease_ref: weakref.ref[object] | None = None
     """A weak reference to the `Lease`, set only if it is reentrant."""
     scopes: tuple[LeaseScope, ...] = ()
@@ -111,7 +111,7 @@ class LeaseController:
 
     def __init__(
         self,
-        context: LeaseContext,
+        context: RuntimeForController,
         acquisition: Acquisition,
         options: ResolvedOptions,
         granted: Granted,
@@ -143,7 +143,7 @@ class LeaseController:
     @property
     def access(self) -> Access | None:
         """The access mode of a shared lock, or None for an exclusive lock."""
-        return "reading" if self.acquisition.is_downgraded else tokens.parse_access(self.token)
+        return "reading" if self.acquisition.is_downgraded else tokens.parse_access_mode(self.token)
 
     @property
     def log_fields(self) -> dict[str, object]:
@@ -209,7 +209,7 @@ class LeaseController:
     def check(self, min_left: float = 0.0) -> None:
         """Implement `Lease.check`."""
         if not self._machine.is_active:
-            raise self._make_ended_error()
+            raise self._make_lease_ended_error()
         remaining = self._machine.remaining
         if remaining <= 0:
             reason = self._machine.classify_expiry()
@@ -228,7 +228,7 @@ class LeaseController:
 
     async def extend(self, ttl: float) -> float:
         """Implement `Lease.extend`."""
-        self.check_loop()
+        self.check_event_loop()
         started_at = clock.now()
         timeout_at = started_at + self.options.request_timeout
         while True:
@@ -236,7 +236,9 @@ class LeaseController:
             if self._machine.max_hold_reached:
                 return self.deadline - started_at
             try:
-                await self.extend_once(ttl, timeout=min(timeout_at, self.deadline) - clock.now())
+                await self.extend_without_retry(
+                    ttl, timeout=min(timeout_at, self.deadline) - clock.now()
+                )
             except TransientError:
                 self.mark_at_risk()
                 self.check()
@@ -249,7 +251,7 @@ class LeaseController:
                 self.check()
                 return self.deadline - started_at
 
-    async def extend_once(self, ttl: float, *, timeout: float) -> None:
+    async def extend_without_retry(self, ttl: float, *, timeout: float) -> None:
         """Send one extension request, then update the deadline or mark the lease as lost."""
         request = self._machine.begin_extension(ttl)
         (response,) = await self._context.backend.extend(
@@ -285,9 +287,9 @@ class LeaseController:
 
     async def downgrade(self) -> None:
         """Implement `Lease.downgrade`."""
-        if tokens.parse_access(self.token) != "writing":
+        if tokens.parse_access_mode(self.token) != "writing":
             raise RuntimeError(f"Cannot downgrade the lease on {self.name!r}: not a write lock")
-        self.check_loop()
+        self.check_event_loop()
         self.check()
         backend = self._context.backend
         assert isinstance(backend, SupportsDowngrade)  # Checked by LockClient.writer().
@@ -302,19 +304,19 @@ class LeaseController:
             self.mark_lost(self._machine.on_extend_rejected(not_owned.value))
         self.check()
 
-    async def guard(self, connection: object) -> None:
+    async def guard_transaction(self, connection: object) -> None:
         """Implement `Lease.guard`."""
-        self._context.factory.require(Feature.GUARD, "guard()")
+        self._context.factory.check_feature_supported(Feature.GUARD, "guard()")
         backend = self._context.backend
-        assert isinstance(backend, SupportsGuard)
-        self.check_loop()
+        assert isinstance(backend, SupportsTransactionGuard)
+        self.check_event_loop()
         # If the lease turns out to be lost, this method raises an exception. When the caller is the
         # task that holds the lease, do not also cancel that task, because the cancellation would
         # interrupt the rollback of its transaction.
         cancel_scopes = self.task is not get_current_task_or_none()
         if self.expire_if_overdue(cancel_scopes=cancel_scopes):
             with translate_errors(f"Failed to guard the lease on {self.name!r}", name=self.name):
-                not_owned = await backend.guard(
+                not_owned = await backend.guard_transaction(
                     self, connection, timeout=self.options.request_timeout
                 )
             if not_owned is None:
@@ -322,7 +324,7 @@ class LeaseController:
             self.mark_lost(
                 self._machine.on_extend_rejected(not_owned.value), cancel_scopes=cancel_scopes
             )
-        raise self._make_ended_error()
+        raise self._make_lease_ended_error()
 
     # Loss and release
 
@@ -332,7 +334,7 @@ class LeaseController:
             return
         fields = {**self.log_fields, "lock_reason": reason.name}
         _log.info("Lost the lease on %r: %s", self.name, LOST_REASON_MESSAGES[reason], extra=fields)
-        self._notify_ended()
+        self._notify_lease_ended()
         if reason is not LostReason.CLOSED:
             self._context.stop_extending(self)
         if cancel_scopes:
@@ -349,7 +351,7 @@ class LeaseController:
     async def wait_lost(self) -> LostReason | None:
         """Implement `Lease.wait_lost`."""
         if self._machine.is_active:
-            self.check_loop()
+            self.check_event_loop()
             if self._ended is None:
                 self._ended = asyncio.Event()
             await self._ended.wait()
@@ -359,7 +361,7 @@ class LeaseController:
         """Treat the lease as released and never extend it again, whatever the server replies."""
         self._release_started = True
         if self._machine.mark_released():
-            self._notify_ended()
+            self._notify_lease_ended()
 
     def set_cooldown(self, until: float) -> None:
         """Keep the lock unavailable after its release, until `until` on the local clock."""
@@ -369,7 +371,7 @@ class LeaseController:
         """Implement `Lease.release`."""
         if self.is_finished:
             return False
-        self.check_loop()
+        self.check_event_loop()
         try:
             return (await self._release()).removed
         # The error message is built only on failure, to keep successful releases fast.
@@ -385,12 +387,14 @@ class LeaseController:
             UnsupportedFeatureError: The backend has no tickets. The lease is unchanged.
             LeaseLostError, ServerUnreachable, NotAllowedError: The ticket may have been stored.
         """
-        self._context.factory.require(Feature.HAND_OVER, "hand_over()")
+        self._context.factory.check_feature_supported(Feature.HAND_OVER, "hand_over()")
         backend, timeout = self._context.backend, self.options.request_timeout
         assert isinstance(backend, SupportsHandOver)
         self.acquisition.handed_over = Acquisition(self.name, tokens.parse_owner_token(ticket))
         self._ticket_expires_at = clock.now() + ttl_ms / 1000
-        await self._end_with(backend.hand_over(self, ticket, ttl_ms=ttl_ms, timeout=timeout))
+        await self._end_lease_with_request(
+            backend.hand_over(self, ticket, ttl_ms=ttl_ms, timeout=timeout)
+        )
 
     async def store_result(self, result: OnceResult) -> None:
         """Cache a result and end the lease. If this fails, the caller must still release the lease.
@@ -399,16 +403,16 @@ class LeaseController:
             LeaseLostError, ServerUnreachable, NotAllowedError: The result may have been stored.
         """
         self._unstored_result = result
-        await self._end_with(self._send_result(result))
+        await self._end_lease_with_request(self._store_result_on_server(result))
 
-    async def _send_result(self, result: OnceResult) -> NotOwned | None:
+    async def _store_result_on_server(self, result: OnceResult) -> NotOwned | None:
         backend = self._context.backend
-        assert isinstance(backend, SupportsResults)  # Checked by LockClient.once().
+        assert isinstance(backend, SupportsResultCache)  # Checked by LockClient.once().
         not_owned = await backend.store_result(self, result, timeout=self.options.request_timeout)
         self._unstored_result = None
         return not_owned
 
-    async def _end_with(self, request: Awaitable[NotOwned | None]) -> None:
+    async def _end_lease_with_request(self, request: Awaitable[NotOwned | None]) -> None:
         """End the lease by sending `request` instead of a normal release request."""
         self.mark_released()
         self._context.stop_extending(self)
@@ -429,7 +433,9 @@ class LeaseController:
             released = await self._release()
         except (TransientError, LockError) as error:
             return error
-        if _was_not_owned(released):  # The lease had already been lost without being detected.
+        if _was_lost_before_release(
+            released
+        ):  # The lease had already been lost without being detected.
             self._machine.on_release_rejected(released.value)
         return None
 
@@ -486,9 +492,9 @@ class LeaseController:
 
     def enter_scope(self, scope: LeaseScope, *, reentrant: bool = False) -> None:
         """Register an `async with` block. A nested block is allowed only if `reentrant` is true."""
-        self.check_loop()
+        self.check_event_loop()
         if not self._machine.is_active:
-            raise self._make_ended_error()
+            raise self._make_lease_ended_error()
         if self.scopes and not reentrant:
             raise RuntimeError(
                 f"The lease on {self.name!r} is already in use by another `async with` block"
@@ -510,7 +516,7 @@ class LeaseController:
 
     # Errors and events
 
-    def check_loop(self) -> None:
+    def check_event_loop(self) -> None:
         """Raise `RuntimeError` unless called from the lease's own event loop."""
         if get_running_loop_or_none() is not self.loop:
             raise RuntimeError(f"The lease on {self.name!r} belongs to a different event loop")
@@ -531,12 +537,12 @@ class LeaseController:
         if self._machine.is_active and self._machine.tracker is not None:
             self._machine.tracker.on_job_failed(error, self.remaining)
 
-    def _make_ended_error(self) -> RuntimeError | LeaseLostError:
+    def _make_lease_ended_error(self) -> RuntimeError | LeaseLostError:
         if self._machine.state == "released":
             return RuntimeError(f"The lease on {self.name!r} was released")
         return self.make_lost_error()
 
-    def _notify_ended(self) -> None:
+    def _notify_lease_ended(self) -> None:
         if self._ended is not None and not self.loop.is_closed():
             self._ended.set()
 
@@ -544,18 +550,22 @@ class LeaseController:
         """Emit a `released` or `lost` event. `released` is None if the server did not respond."""
         tracker = self._machine.tracker
         assert tracker is not None
-        if released is not None and _was_not_owned(released) and self._machine.remaining > 0:
+        if (
+            released is not None
+            and _was_lost_before_release(released)
+            and self._machine.remaining > 0
+        ):
             tracker.on_lost(self._machine.classify_loss(released.value))
         else:
             tracker.on_released()
 
-    async def _resend_result(self) -> None:
+    async def _retry_storing_result(self) -> None:
         """Try again to store a `once()` result that the server has not confirmed.
 
         If the lock were released without the result, the next caller would run the function again.
         """
         if self._unstored_result is not None:
-            await self._send_result(self._unstored_result)
+            await self._store_result_on_server(self._unstored_result)
 
     async def _release(self, *, has_caller: bool = True) -> Released:
         """Release the lease. If the request is cancelled or fails, retry it in the background.
@@ -564,10 +574,10 @@ class LeaseController:
         That call emits no event, and does not call itself again if it is cancelled too.
         """
         self.mark_released()
-        monitor_task = self._context.stop_extending(self)
+        watchdog_task = self._context.stop_extending(self)
         options, released = self.options, None
         try:
-            await self._resend_result()
+            await self._retry_storing_result()
             released = await self._context.backend.release(
                 self.acquisition,
                 timeout=options.request_timeout,
@@ -577,8 +587,8 @@ class LeaseController:
             self.is_finished = True
             self._context.unregister(self)
             # Wait for the watchdog task, which `stop_extending` cancelled, to exit.
-            if monitor_task is not None and not monitor_task.done():
-                await asyncio.wait((monitor_task,))
+            if watchdog_task is not None and not watchdog_task.done():
+                await asyncio.wait((watchdog_task,))
             return released
         # Also retry if access was denied, because logins can fail briefly during server
         # maintenance.
@@ -589,7 +599,7 @@ class LeaseController:
                 options,
                 until=max(self.deadline, self._ticket_expires_at),
                 cooldown_until=self._cooldown_until,
-                prepare=self._resend_result,
+                prepare=self._retry_storing_result,
             )
             raise
         except asyncio.CancelledError:
@@ -603,7 +613,7 @@ class LeaseController:
 
 
 def retry_release_in_background(
-    context: LeaseContext,
+    context: RuntimeForController,
     acquisition: Acquisition,
     options: ResolvedOptions,
     *,
@@ -644,7 +654,7 @@ def retry_release_in_background(
     background.start_long_running(release(), "releasing", acquisition.name)
 
 
-def _was_not_owned(released: Released) -> bool:
+def _was_lost_before_release(released: Released) -> bool:
     """Return whether the response to a release proves that the lease was already lost.
 
     If the request was retried, a missing lease proves nothing, because an earlier attempt may have

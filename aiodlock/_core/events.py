@@ -186,7 +186,7 @@ class EventDispatcher:
         if self._observer is None and not _log.isEnabledFor(logging.DEBUG):
             return None
         return AcquisitionTracker(
-            self, name, _LOCK_KIND_BY_ACCESS[tokens.parse_access(token_suffix)], holder
+            self, name, _LOCK_KIND_BY_ACCESS[tokens.parse_access_mode(token_suffix)], holder
         )
 
     def emit(self, method: str, event: LockEvent) -> None:
@@ -236,7 +236,7 @@ class AcquisitionTracker:
 
     def on_not_acquired(self, error: BaseException, *, is_closing: bool) -> None:
         outcome = _classify_outcome(error, is_closing=is_closing)
-        self._emit_final(
+        self._emit_final_event(
             "not_acquired", NotAcquiredEvent(*self._build_event_args(), outcome, error)
         )
 
@@ -252,7 +252,7 @@ class AcquisitionTracker:
         )
 
     def on_lost(self, reason: LostReason) -> None:
-        self._emit_final("lost", LostEvent(*self._build_event_args(), reason))
+        self._emit_final_event("lost", LostEvent(*self._build_event_args(), reason))
 
     def on_release_started(self) -> None:
         """Record the time at which the release started, which is where `held_for` ends.
@@ -262,7 +262,7 @@ class AcquisitionTracker:
         self._released_at = clock.now()
 
     def on_released(self) -> None:
-        self._emit_final("released", LockEvent(*self._build_event_args()))
+        self._emit_final_event("released", LockEvent(*self._build_event_args()))
 
     def _build_event_args(
         self, remaining: float = 0.0
@@ -281,7 +281,7 @@ class AcquisitionTracker:
             remaining,
         )
 
-    def _emit_final(self, method: str, event: LockEvent) -> None:
+    def _emit_final_event(self, method: str, event: LockEvent) -> None:
         """Emit the acquisition's final event, unless one was already emitted.
 
         The event is dropped if this is called outside the event loop that started the acquisition.

@@ -181,7 +181,7 @@ class Lease:
             TypeError: The type of `connection` is not supported.
             Exception: Errors from the database driver propagate unchanged.
         """
-        await self._controller.guard(connection)
+        await self._controller.guard_transaction(connection)
 
     async def release(self) -> bool:
         """Release the lock, passing it to the first waiter if there is one.
@@ -247,7 +247,7 @@ class Lease:
                 f"Cannot hand over the lease on {controller.name!r}: "
                 "reentrant locks, read-write locks and semaphores are not supported"
             )
-        controller.check_loop()
+        controller.check_event_loop()
         controller.check()
         ticket = Ticket.create(controller.name, self.holder, self.fencing_token)
         try:

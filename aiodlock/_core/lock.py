@@ -15,7 +15,7 @@ from .lease import Lease, get_controller
 from .options import UNSET, ResolvedOptions, Unset, resolve_wait_timeout
 from .policy import EXCLUSIVE_POLICY, LockPolicy
 from .runtime import ClientRuntime
-from .tasks import can_await, get_current_task_or_none
+from .tasks import can_await_during_exit, get_current_task_or_none
 from .validation import validate_fencing_token
 
 _T = TypeVar("_T")
@@ -99,7 +99,7 @@ class Lock:
         options: ResolvedOptions,
         policy: LockPolicy = EXCLUSIVE_POLICY,
     ) -> None:
-        self._get_runtime = get_runtime
+        self._get_or_create_runtime = get_runtime
         self._name = name
         self._options = options
         self._policy = policy
@@ -145,7 +145,9 @@ class Lock:
             TypeError, ValueError: `wait_timeout` is invalid.
         """
         return AcquireContextManager(
-            self._acquire_deferred(resolve_wait_timeout(wait_timeout, self._options.wait_timeout))
+            self._acquire_when_awaited(
+                resolve_wait_timeout(wait_timeout, self._options.wait_timeout)
+            )
         )
 
     async def try_acquire(self, *, wait_timeout: float | Unset | None = 0.0) -> Lease | None:
@@ -221,7 +223,7 @@ class Lock:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        lease = pop_task_entry(
+        lease = pop_entry_for_exiting_block(
             self._entered_leases, lambda lease: get_controller(lease).task, error, self._name
         )
         await lease.__aexit__(exc_type, error, traceback)
@@ -230,15 +232,17 @@ class Lock:
         return f"<{type(self).__name__} {self._name!r} ttl={self.ttl:g}>"
 
     def _acquire(self, wait_timeout: float | None) -> Coroutine[Any, Any, Lease]:
-        return self._get_runtime().acquire(self._name, self._policy, self._options, wait_timeout)
+        return self._get_or_create_runtime().acquire(
+            self._name, self._policy, self._options, wait_timeout
+        )
 
-    async def _acquire_deferred(self, wait_timeout: float | None) -> Lease:
+    async def _acquire_when_awaited(self, wait_timeout: float | None) -> Lease:
         # This wrapper delays binding the client to an event loop until the caller awaits the
         # result.
         return await self._acquire(wait_timeout)
 
     async def _break_lease(self, current_value: str) -> bool:
-        parsed = tokens.parse_value(current_value)
+        parsed = tokens.parse_lock_value(current_value)
         # Every cooldown that a client stores has the same owner token. Identify a cooldown by its
         # whole value instead, so that a delayed request cannot remove a newer cooldown.
         token = (
@@ -246,7 +250,7 @@ class Lock:
             if parsed and not tokens.is_cooldown(current_value)
             else current_value
         )
-        request = self._get_runtime().backend.force_release(
+        request = self._get_or_create_runtime().backend.force_release(
             self._name,
             token,
             is_shared=self._policy.is_shared,
@@ -263,7 +267,7 @@ class Lock:
     async def _fetch_snapshot(self) -> LockSnapshot:
         is_shared = self._policy.is_shared
         timeout = self._options.request_timeout
-        snapshot = await self._get_runtime().backend.inspect(self._name, timeout=timeout)
+        snapshot = await self._get_or_create_runtime().backend.inspect(self._name, timeout=timeout)
         if snapshot.foreign_type or any(
             (record.access is not None) != is_shared for record in snapshot.holders
         ):
@@ -310,7 +314,7 @@ class AcquireContextManager(Coroutine[Any, Any, Lease]):
         await self._lease.__aexit__(exc_type, error, traceback)
 
 
-def pop_task_entry(
+def pop_entry_for_exiting_block(
     entries: list[_T],
     get_task: Callable[[_T], asyncio.Task[object] | None],
     error: BaseException | None,
@@ -329,7 +333,7 @@ def pop_task_entry(
     # If the garbage collector is closing an abandoned task's coroutine, the current task is an
     # unrelated one that the collector interrupted. The weak reference to the abandoned task has
     # already been cleared, so look for an entry whose task is None.
-    task = get_current_task_or_none() if can_await(error) else None
+    task = get_current_task_or_none() if can_await_during_exit(error) else None
     for index in range(len(entries) - 1, -1, -1):
         if get_task(entries[index]) is task:
             return entries.pop(index)

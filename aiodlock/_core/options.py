@@ -81,7 +81,7 @@ class Backoff:
 DEFAULT_BACKOFF: Final = Backoff()
 
 
-class SharedLockOptions(TypedDict, total=False):
+class CommonLockOptions(TypedDict, total=False):
     """The options of `LockClient.reader`, `writer` and `semaphore`."""
 
     ttl: float | None
@@ -92,7 +92,7 @@ class SharedLockOptions(TypedDict, total=False):
     max_hold: float | None
 
 
-class LockOptions(SharedLockOptions, total=False):
+class LockOptions(CommonLockOptions, total=False):
     """The options of `LockClient.lock`."""
 
     reentrant: bool

@@ -141,7 +141,7 @@ class ClientRuntime:
 
     def stop_extending(self, controller: LeaseController) -> asyncio.Task[None] | None:
         """Stop extending a lease. If that cancels the watchdog task, return the task."""
-        return self._watchdog.stop(controller)
+        return self._watchdog.unwatch(controller)
 
     def unregister(self, controller: LeaseController) -> None:
         """Stop tracking a lease that needs no further cleanup."""

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 import anyio
 
-from .tasks import can_await, get_current_task_or_none
+from .tasks import can_await_during_exit, get_current_task_or_none
 
 if TYPE_CHECKING:
     from .controller import LeaseController
@@ -57,9 +57,9 @@ class LeaseScope:
         task = asyncio.current_task()
         assert task is not None
         # Use a weak reference, so that a long-lived lock does not keep an abandoned task alive.
-        # `pop_task_entry` relies on this reference being cleared before the garbage collector
-        # closes the task's coroutine. Python 3.15 and later do that only for weak references that
-        # have a callback, so pass a callback that does nothing.
+        # `pop_entry_for_exiting_block` relies on this reference being cleared before the garbage
+        # collector closes the task's coroutine. Python 3.15 and later do that only for weak
+        # references that have a callback, so pass a callback that does nothing.
         self._task = weakref.ref(task, lambda _: None)
         # Record how many cancellation requests the task has now, as `asyncio.timeout` does. A
         # higher count on exit means that other code cancelled the task. If the task was already
@@ -108,7 +108,7 @@ class LeaseScope:
             error: The exception that ended the block, if any.
             is_outermost: Whether to release the leases. False for a nested reentrant block.
         """
-        if not can_await(error):
+        if not can_await_during_exit(error):
             for controller in controllers:
                 controller.exit_scope()
                 if is_outermost:
@@ -137,7 +137,9 @@ class LeaseScope:
         finally:
             for controller in controllers:
                 controller.exit_scope()
-        _report_failures(None if is_loss_cancellation else error, controllers, failures)
+        _report_losses_and_failed_releases(
+            None if is_loss_cancellation else error, controllers, failures
+        )
 
     async def uncancel(self, error: BaseException | None) -> bool:
         """Undo the cancellation that this scope requested when its lease was lost.
@@ -217,7 +219,7 @@ async def _release_all(controllers: Sequence[LeaseController]) -> list[Exception
     return [release.result() for release in releases]
 
 
-def _report_failures(
+def _report_losses_and_failed_releases(
     error: BaseException | None,
     controllers: Sequence[LeaseController],
     failures: Sequence[Exception | None],

@@ -146,7 +146,7 @@ async def cancel_and_wait(*tasks: asyncio.Task[Any] | None) -> None:
         await asyncio.wait(running)
 
 
-def can_await(error: BaseException | None) -> bool:
+def can_await_during_exit(error: BaseException | None) -> bool:
     """Return whether an `async with` block that is exiting with `error` is allowed to await.
 
     `GeneratorExit` is raised in two situations. A coroutine that is being destroyed must not await.

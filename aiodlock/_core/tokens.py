@@ -76,7 +76,7 @@ class LockValue(NamedTuple):
         return self.holder.partition(":")[2]
 
 
-def parse_value(text: str) -> LockValue | None:
+def parse_lock_value(text: str) -> LockValue | None:
     """Parse a stored value. Return None if it was not written by aiodlock."""
     match = _VALUE_PATTERN.fullmatch(text)
     if match is None:
@@ -111,7 +111,7 @@ def mark_as_partition_member(number: int) -> int:
     return _MEMBER_NUMBER_OFFSET + number
 
 
-def is_member_token(owner_token: str) -> bool:
+def is_partition_member_token(owner_token: str) -> bool:
     """Return whether an owner token belongs to a member of a `LockClient.partition` group."""
     number = owner_token.rpartition(":")[2].removesuffix(READ_SUFFIX)
     return number.isdecimal() and int(number) > _MEMBER_NUMBER_OFFSET
@@ -133,11 +133,11 @@ def make_cooldown_token(owner_token: str) -> str:
 
 def is_cooldown(text: str) -> bool:
     """Return whether a stored value marks a released lock that cannot be acquired yet."""
-    value = parse_value(text)
+    value = parse_lock_value(text)
     return value is not None and value.owner_token == make_cooldown_token(value.owner_token)
 
 
-def parse_access(owner_token: str) -> Access | None:
+def parse_access_mode(owner_token: str) -> Access | None:
     """Return the access mode of an owner token or suffix, or None for an exclusive lock."""
     for letter in owner_token.rpartition(":")[2].strip("0123456789"):
         return _ACCESS_BY_SUFFIX.get(letter)
@@ -147,10 +147,10 @@ def parse_access(owner_token: str) -> Access | None:
 def parse_permits(owner_token: str) -> float:
     """Return the number of permits in a semaphore token, and 1 for any other token."""
     permits = owner_token.rpartition("s")[2]
-    return int(permits) if parse_access(owner_token) == "permit" else 1
+    return int(permits) if parse_access_mode(owner_token) == "permit" else 1
 
 
-def format_value(owner_token: str, fencing_token: int) -> str:
+def format_lock_value(owner_token: str, fencing_token: int) -> str:
     """Return the value that is stored for a lease."""
     return f"{owner_token}/{fencing_token}"
 
@@ -176,7 +176,7 @@ def describe_holder(text: str) -> str:
     Values written by other libraries are truncated, and their control characters are escaped so
     that they cannot forge log lines or control a terminal.
     """
-    value = parse_value(text)
+    value = parse_lock_value(text)
     if value is not None:
         return value.holder
     escaped = (
@@ -242,15 +242,15 @@ class Ticket(NamedTuple):
         The token includes digits of the ticket's fencing token, so that `is_adopted_by` can tell
         later that the ticket was used.
         """
-        return f"{holder}:{self._adoption_marker}{number % 10**10:010}"
+        return f"{holder}:{self._fencing_token_digits}{number % 10**10:010}"
 
     def is_adopted_by(self, current_value: str) -> bool:
         """Return whether `current_value` belongs to a lease adopted from this ticket."""
         number = parse_owner_token(current_value).rpartition(":")[2]
-        return number.startswith(self._adoption_marker)
+        return number.startswith(self._fencing_token_digits)
 
     @property
-    def _adoption_marker(self) -> str:
+    def _fencing_token_digits(self) -> str:
         return f"{self.fencing_token % 10**10:010}"
 
 
@@ -259,5 +259,5 @@ def is_ticket(value: str) -> bool:
     owner_token, _, fencing_token = value.rpartition("/")
     # The owner token of a cooldown ends in ":0" and contains no secret. Reject it, or anyone could
     # forge a ticket for a lock that is in cooldown.
-    is_secret = parse_value(value) is not None and not owner_token.endswith(":0")
+    is_secret = parse_lock_value(value) is not None and not owner_token.endswith(":0")
     return is_secret and fencing_token.startswith("0") and fencing_token != "0"

@@ -54,7 +54,7 @@ class Watchdog:
         self._backend = backend
         self._loop = asyncio.get_running_loop()
         self._unscheduled: dict[LeaseController, None] = {}  # Used as an ordered set.
-        # The leases to extend, keyed by when they are due, in units of `clock.TIMER_STEP_S`.
+        # The leases to extend, keyed by when they are due, in units of `clock.TIMER_TICK_S`.
         self._scheduled: dict[int, dict[LeaseController, None]] = {}
         self._in_flight: set[LeaseController] = set()
         # The number of consecutive failed extensions of each lease.
@@ -62,7 +62,7 @@ class Watchdog:
         self._deadline_timers: dict[LeaseController, asyncio.TimerHandle] = {}
         self._scheduling_timer: asyncio.TimerHandle | None = None
         self._wakeup_timer: asyncio.TimerHandle | None = None
-        self._wakeup_step = math.inf
+        self._wakeup_tick = math.inf
         self._wakeup = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._all_tasks: set[asyncio.Task[None]] = set()
@@ -71,28 +71,28 @@ class Watchdog:
         """Schedule the lease's next extension, or an expiry check if it will not be extended."""
         if not (controller.options.auto_extend and controller.needs_extension()):
             self._watch_deadline(controller)
-            self._cancel_if_idle()
+            self._cancel_task_if_idle()
         elif controller.remaining > 10 * _SCHEDULING_DELAY_S:
             self._unscheduled[controller] = None
             if self._scheduling_timer is None:
                 self._scheduling_timer = self._loop.call_later(
-                    _SCHEDULING_DELAY_S, self._schedule_pending, context=Context()
+                    _SCHEDULING_DELAY_S, self._schedule_pending_leases, context=Context()
                 )
         else:
             self._schedule_extension(controller)
 
-    def stop(self, controller: LeaseController) -> asyncio.Task[None] | None:
+    def unwatch(self, controller: LeaseController) -> asyncio.Task[None] | None:
         """Stop watching a lease. If none is left to extend, cancel and return the watchdog task."""
         self._unscheduled.pop(controller, None)
-        if controller.due_step is not None:
+        if controller.due_tick is not None:
             self._unschedule(controller)
         self._in_flight.discard(controller)
         if self._deadline_timers or self._failures:
             self._clear_failures(controller)
-        return None if self._task is None else self._cancel_if_idle()
+        return None if self._task is None else self._cancel_task_if_idle()
 
     async def aclose(self) -> None:
-        """Cancel the remaining timers and tasks. Call `stop` for every lease first."""
+        """Cancel the remaining timers and tasks. Call `unwatch` for every lease first."""
         for timer in (self._scheduling_timer, self._wakeup_timer):
             if timer is not None:
                 timer.cancel()
@@ -121,7 +121,7 @@ class Watchdog:
         """Unschedule the leases that need extending now, and group them into batches."""
         batches: list[_Batch] = []
         latest: dict[tuple[int, int], _Batch] = {}
-        for controller in self._check_due_leases():
+        for controller in self._find_leases_to_extend():
             self._unschedule(controller)
             if not controller.needs_extension():
                 self.watch(controller)
@@ -192,26 +192,26 @@ class Watchdog:
 
     # Starting and stopping the watchdog task
 
-    def _set_wakeup_timer(self, step: int | None = None) -> None:
-        """Set the timer to fire no later than `step`, a time in units of `clock.TIMER_STEP_S`.
+    def _set_wakeup_timer(self, tick: int | None = None) -> None:
+        """Set the timer to fire no later than `tick`, a time in units of `clock.TIMER_TICK_S`.
 
         By default, use the time of the earliest scheduled extension.
         """
-        earliest = min(self._scheduled, default=math.inf) if step is None else step
-        if earliest < self._wakeup_step:
+        earliest = min(self._scheduled, default=math.inf) if tick is None else tick
+        if earliest < self._wakeup_tick:
             if self._wakeup_timer is not None:
                 self._wakeup_timer.cancel()
-            self._wakeup_step = earliest
+            self._wakeup_tick = earliest
             self._wakeup_timer = self._loop.call_at(
-                earliest * clock.TIMER_STEP_S, self._wake, context=Context()
+                earliest * clock.TIMER_TICK_S, self._wake, context=Context()
             )
 
     def _wake(self) -> None:
         """If an extension is due, wake the watchdog task, starting it if necessary."""
-        self._wakeup_step = math.inf
+        self._wakeup_tick = math.inf
         # Leases may have expired while the event loop was blocked. Check for that here, because the
         # watchdog task would not run until the next iteration of the event loop.
-        if not self._check_due_leases():
+        if not self._find_leases_to_extend():
             self._set_wakeup_timer()
         elif self._task is None or self._task.done() or self._task.cancelling():
             self._task = self._create_task(self._run(), "aiodlock watchdog")
@@ -222,7 +222,7 @@ class Watchdog:
         else:
             self._wakeup.set()
 
-    def _cancel_if_idle(self) -> asyncio.Task[None] | None:
+    def _cancel_task_if_idle(self) -> asyncio.Task[None] | None:
         if self._unscheduled or self._scheduled or self._in_flight:
             return None
         task, self._task = self._task, None
@@ -242,7 +242,7 @@ class Watchdog:
 
     # The schedule
 
-    def _schedule_pending(self) -> None:
+    def _schedule_pending_leases(self) -> None:
         pending, self._unscheduled, self._scheduling_timer = self._unscheduled, {}, None
         for controller in pending:
             self._schedule_extension(controller, age=_SCHEDULING_DELAY_S)
@@ -254,49 +254,49 @@ class Watchdog:
         time.
         """
         delay = clock.compute_extension_delay(controller.remaining + age, random.random()) - age
-        self._schedule(controller, clock.compute_due_step(self._loop.time(), delay))
+        self._schedule(controller, clock.compute_due_tick(self._loop.time(), delay))
 
     def _schedule_retry(self, controller: LeaseController) -> None:
         """Schedule a retry with exponential backoff, capped at a quarter of the time left."""
         failures = self._failures[controller] = self._failures.get(controller, 0) + 1
         backoff = clock.compute_backoff(failures, initial_s=_RETRY_FIRST_S, max_s=_RETRY_MAX_S)
-        step = clock.compute_due_step(self._loop.time(), min(backoff, controller.remaining / 4))
-        self._schedule(controller, max(step, self._current_step() + 1))
+        tick = clock.compute_due_tick(self._loop.time(), min(backoff, controller.remaining / 4))
+        self._schedule(controller, max(tick, self._current_tick() + 1))
         self._watch_deadline(controller)
         controller.mark_at_risk()
 
-    def _schedule(self, controller: LeaseController, step: int) -> None:
-        controller.due_step = step
-        self._scheduled.setdefault(step, {})[controller] = None
-        if step < self._wakeup_step:
-            self._set_wakeup_timer(step)
+    def _schedule(self, controller: LeaseController, tick: int) -> None:
+        controller.due_tick = tick
+        self._scheduled.setdefault(tick, {})[controller] = None
+        if tick < self._wakeup_tick:
+            self._set_wakeup_timer(tick)
 
     def _unschedule(self, controller: LeaseController) -> None:
-        step, controller.due_step = controller.due_step, None
-        if step is not None:
-            del self._scheduled[step][controller]
-            if not self._scheduled[step]:
-                del self._scheduled[step]
+        tick, controller.due_tick = controller.due_tick, None
+        if tick is not None:
+            del self._scheduled[tick][controller]
+            if not self._scheduled[tick]:
+                del self._scheduled[tick]
 
-    def _current_step(self) -> int:
-        # Round to the nearest step instead of down, because a timer may fire slightly early.
-        return round(self._loop.time() / clock.TIMER_STEP_S)
+    def _current_tick(self) -> int:
+        # Round to the nearest tick instead of down, because a timer may fire slightly early.
+        return round(self._loop.time() / clock.TIMER_TICK_S)
 
     # Deadlines
 
-    def _check_due_leases(self) -> list[LeaseController]:
+    def _find_leases_to_extend(self) -> list[LeaseController]:
         """Return the leases that need extending now. Mark any that have expired as lost instead."""
-        now = self._current_step()
-        steps = sorted(step for step in self._scheduled if step <= now)
+        now = self._current_tick()
+        ticks = sorted(tick for tick in self._scheduled if tick <= now)
         # Iterate over a copy, because marking a lease as lost removes it from the schedule.
-        due = [controller for step in steps for controller in self._scheduled[step]]
+        due = [controller for tick in ticks for controller in self._scheduled[tick]]
         for controller in due:
             try:
                 controller.expire_if_overdue()
             except Exception as error:  # An error for one lease must not affect the others.
                 message = f"Failed to report the loss of the lease on {controller.name!r}"
                 self._loop.call_exception_handler({"message": message, "exception": error})
-        return [controller for controller in due if controller.due_step is not None]
+        return [controller for controller in due if controller.due_tick is not None]
 
     def _watch_deadline(self, controller: LeaseController) -> None:
         """Mark the lease as lost if its deadline has passed, or else check again at the deadline.

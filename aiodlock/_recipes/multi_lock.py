@@ -12,9 +12,9 @@ from .._core.acquire import LAST_ATTEMPT_TIMEOUT_S
 from .._core.controller import LeaseController
 from .._core.errors import LockTimeout, LostReason
 from .._core.lease import Lease, get_controller
-from .._core.lock import Lock, pop_task_entry
+from .._core.lock import Lock, pop_entry_for_exiting_block
 from .._core.scope import LeaseScope, start_releases
-from .._core.tasks import can_await
+from .._core.tasks import can_await_during_exit
 
 # The timeout for each remaining lock after the earlier locks have used up `wait_timeout`. It is
 # just long enough for one attempt. Once the deadline is more than `LAST_ATTEMPT_TIMEOUT_S` in the
@@ -96,7 +96,7 @@ class MultiLock:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        scope, leases = pop_task_entry(
+        scope, leases = pop_entry_for_exiting_block(
             self._entries, lambda entry: entry[0].task, error, self.names
         )
         await scope.exit([get_controller(lease) for lease in leases.values()], error)
@@ -222,7 +222,7 @@ async def _release_acquired_locks(
     scope: LeaseScope, controllers: list[LeaseController], error: BaseException
 ) -> None:
     """Release the locks acquired so far, because the remaining locks could not be acquired."""
-    if not can_await(error):
+    if not can_await_during_exit(error):
         for controller in controllers:
             controller.exit_scope()
             controller.schedule_release()

@@ -56,7 +56,7 @@ class ReentrantLease(Lease):
 
     async def release(self) -> bool:
         if not self._controller.is_finished:
-            self._controller.check_loop()
+            self._controller.check_event_loop()
         if len(self._entries) > 1 and self._controller.state != "released":
             self._entries.pop()
             return False

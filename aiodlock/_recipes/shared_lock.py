@@ -64,7 +64,7 @@ class SharedLockPolicy(LockPolicy):
             return
         access = controllers[0].access
         hint = _SELF_DEADLOCK_HINTS.get(
-            (access, tokens.parse_access(acquisition.token)), "acquire the lock only once"
+            (access, tokens.parse_access_mode(acquisition.token)), "acquire the lock only once"
         )
         raise RuntimeError(
             f"This task already holds lock {acquisition.name!r} ({access}) and would wait for "

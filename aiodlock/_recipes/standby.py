@@ -19,7 +19,7 @@ from .._core.errors import LockError, NotAllowedError
 from .._core.lock import Lock
 from .._core.options import Backoff
 from .._core.policy import LockPolicy
-from .._core.tasks import can_await, wait_shielded
+from .._core.tasks import can_await_during_exit, wait_shielded
 
 _log = logging.getLogger("aiodlock")
 
@@ -86,7 +86,7 @@ class CooldownShortener:
         try:
             yield
         except BaseException as error:
-            is_await_allowed = can_await(error)
+            is_await_allowed = can_await_during_exit(error)
             raise
         finally:
             if (

@@ -192,7 +192,7 @@ def create_client(
 
 def get_backend(locks: LockClient) -> Backend:
     """Return the backend that the client `locks` uses in the running event loop."""
-    return locks._get_runtime().backend  # noqa: SLF001
+    return locks._get_or_create_runtime().backend  # noqa: SLF001
 
 
 def redact_url(url: str) -> str:

@@ -44,7 +44,7 @@ async def lose_lease(locks: LockClient, name: str, *, wait_timeout: float = 2.0)
         TimeoutError: The client did not acquire the lock within `wait_timeout`.
         TypeError, ValueError: An argument is invalid.
     """
-    runtime, name = _get_runtime(locks), validate_name(name)
+    runtime, name = _get_or_create_runtime(locks), validate_name(name)
     deadline = clock.now() + validate_seconds("wait_timeout", wait_timeout, minimum=0)
     while not (
         controllers := [
@@ -85,7 +85,7 @@ async def paused(locks: LockClient, *, cancel_after: float = 0.5) -> AsyncIterat
         RuntimeError: `paused` or `server_unreachable` is already active for this client.
         TypeError, ValueError: An argument is invalid.
     """
-    runtime = _get_runtime(locks)
+    runtime = _get_or_create_runtime(locks)
     cancel_after = validate_seconds("cancel_after", cancel_after, minimum=0)
     controllers, release = _list_held_controllers(runtime), runtime.backend.force_release
     other_client = LockClient(
@@ -125,7 +125,10 @@ async def server_unreachable(locks: LockClient, seconds: float = 0.0) -> AsyncIt
         RuntimeError: `paused` or `server_unreachable` is already active for this client.
         TypeError, ValueError: An argument is invalid.
     """
-    runtime, seconds = _get_runtime(locks), validate_seconds("seconds", seconds, minimum=0)
+    runtime, seconds = (
+        _get_or_create_runtime(locks),
+        validate_seconds("seconds", seconds, minimum=0),
+    )
     controllers, release = _list_held_controllers(runtime), runtime.backend.force_release
     with _simulate_outage(runtime, "outage simulated by server_unreachable()"):
         lost = [controller for controller in controllers if controller.remaining <= seconds]
@@ -150,15 +153,15 @@ async def server_unreachable(locks: LockClient, seconds: float = 0.0) -> AsyncIt
 async def _extend_leases(controllers: Sequence[LeaseController]) -> None:
     for controller in controllers:
         if controller.options.auto_extend and controller.needs_extension():
-            await controller.extend_once(
+            await controller.extend_without_retry(
                 controller.options.ttl, timeout=controller.options.request_timeout
             )
 
 
-def _get_runtime(locks: object) -> ClientRuntime:
+def _get_or_create_runtime(locks: object) -> ClientRuntime:
     if not isinstance(locks, LockClient):
         raise TypeError(f"'locks' must be a LockClient; got {type(locks).__qualname__}")
-    return locks._get_runtime()
+    return locks._get_or_create_runtime()
 
 
 def _list_held_controllers(runtime: ClientRuntime) -> list[LeaseController]:

@@ -34,7 +34,7 @@ class AiodlockAdapter:
         lock = self._locks.lock(name, ttl=ttl_s)
         return LockHandle(lock.acquire, Lease.release)
 
-    def key_for(self, name: str) -> str:
+    def get_storage_key(self, name: str) -> str:
         return build_keys(PREFIX, name).lock
 
     def is_held(self, lease: Any) -> bool:

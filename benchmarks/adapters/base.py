@@ -37,7 +37,7 @@ class LockAdapter(Protocol):
     def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         """Return a handle to the lock `name`, for use by a single task."""
 
-    def key_for(self, name: str) -> str:
+    def get_storage_key(self, name: str) -> str:
         """Return the Redis key that exists while the lock is held."""
 
     def is_held(self, lease: Any) -> bool:
@@ -52,7 +52,7 @@ class BaseAdapter:
 
     is_blocking = False
 
-    def key_for(self, name: str) -> str:
+    def get_storage_key(self, name: str) -> str:
         return name
 
     def is_held(self, lease: Any) -> bool:

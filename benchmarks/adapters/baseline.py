@@ -257,7 +257,7 @@ class ScriptBaseline:
 
         return LockHandle(acquire, release)
 
-    def key_for(self, name: str) -> str:
+    def get_storage_key(self, name: str) -> str:
         return build_keys(PREFIX, name).lock
 
     def is_held(self, lease: Any) -> bool:

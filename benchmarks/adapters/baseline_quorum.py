@@ -151,7 +151,7 @@ class ScriptQuorumBaseline(QuorumBaseline):
 
         return LockHandle(acquire, release)
 
-    def key_for(self, name: str) -> str:
+    def get_storage_key(self, name: str) -> str:
         return build_keys(PREFIX, name).lock
 
 

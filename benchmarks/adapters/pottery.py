@@ -14,5 +14,5 @@ class PotteryAdapter(RedisPyAdapter):
         lock = AIORedlock(key=name, masters=set(self._clients), auto_release_time=ttl_s)
         return LockHandle(lock.acquire, lambda _: lock.release())
 
-    def key_for(self, name: str) -> str:
+    def get_storage_key(self, name: str) -> str:
         return f"redlock:{name}"

@@ -38,7 +38,7 @@ class PythonRedisLockAdapter:
 
         return LockHandle(acquire, release)
 
-    def key_for(self, name: str) -> str:
+    def get_storage_key(self, name: str) -> str:
         return f"lock:{name}"
 
     def is_held(self, lease: object) -> bool:

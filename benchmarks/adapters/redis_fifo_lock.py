@@ -18,7 +18,7 @@ class RedisFifoLockAdapter(RedisPyAdapter):
         lock = FifoLock(self._redis, name, lease_ms=int(ttl_s * 1000), max_hold_ms=MAX_HOLD_MS)
         return LockHandle(lock.acquire, lock.release)
 
-    def key_for(self, name: str) -> str:
+    def get_storage_key(self, name: str) -> str:
         return f"{{{name}}}:h"
 
     def is_held(self, lease: Any) -> bool:

@@ -99,7 +99,7 @@ async def _acquire_many(
         acquired = await asyncio.gather(
             *(adapter.create_handle(name, config.ttl_s).acquire() for name in batch)
         )
-        leases += zip((adapter.key_for(name) for name in batch), acquired, strict=True)
+        leases += zip((adapter.get_storage_key(name) for name in batch), acquired, strict=True)
     return leases
 
 

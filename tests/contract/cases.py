@@ -69,7 +69,7 @@ MAX_RENEWAL_INTERVAL_S = 10.0
 
 def expected_value(lease: Lease) -> str:
     """Return the value that the server stores while `lease` is held."""
-    return _tokens.format_value(lease.owner_token, lease.fencing_token)
+    return _tokens.format_lock_value(lease.owner_token, lease.fencing_token)
 
 
 async def new_client_pair(harness: BackendHarness) -> tuple[LockClient, LockClient]:
@@ -1053,7 +1053,7 @@ async def has_waiters(locks: LockClient, count: int, *, name: str = "a") -> bool
 
 def was_refused(locks: LockClient) -> bool:
     """Return whether one of the client's waiters has found the lock held."""
-    return any(wait._last_refusal for wait in locks._get_runtime()._acquire_loops)
+    return any(wait._last_refusal for wait in locks._get_or_create_runtime()._acquire_loops)
 
 
 def short_timeout() -> float:
@@ -1066,7 +1066,7 @@ def short_timeout() -> float:
 
 async def finish_cleanup(locks: LockClient) -> None:
     """Wait for cleanup that a cancelled or timed-out call left running because it was slow."""
-    await locks._get_runtime().background.wait_for_short_tasks()
+    await locks._get_or_create_runtime().background.wait_for_short_tasks()
 
 
 async def assert_key_outlives_deadline(harness: BackendHarness, lease: Lease) -> None:

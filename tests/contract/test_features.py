@@ -14,9 +14,9 @@ from aiodlock.testing import server_unreachable
 from tests.support.internals import (
     Feature,
     SupportsDowngrade,
-    SupportsGuard,
     SupportsHandOver,
-    SupportsResults,
+    SupportsResultCache,
+    SupportsTransactionGuard,
     TransientError,
 )
 
@@ -24,8 +24,8 @@ from tests.support.internals import (
 MIXINS: dict[Feature, type] = {
     Feature.READ_WRITE: SupportsDowngrade,
     Feature.HAND_OVER: SupportsHandOver,
-    Feature.ONCE: SupportsResults,
-    Feature.GUARD: SupportsGuard,
+    Feature.ONCE: SupportsResultCache,
+    Feature.GUARD: SupportsTransactionGuard,
 }
 
 
@@ -40,15 +40,22 @@ async def client(request: pytest.FixtureRequest) -> AsyncIterator[LockClient]:
 
 
 async def test_backend_has_a_mixin_exactly_for_each_supported_feature(client: LockClient) -> None:
-    backend = client._get_runtime().backend
+    backend = client._get_or_create_runtime().backend
     implemented = {feature for feature, mixin in MIXINS.items() if isinstance(backend, mixin)}
     assert implemented == MIXINS.keys() - client._factory.unsupported.keys()
 
 
 async def test_simulated_outage_covers_every_request_method(client: LockClient) -> None:
-    backend = client._get_runtime().backend
+    backend = client._get_or_create_runtime().backend
     required = ["acquire", "release", "force_release", "inspect"]
-    optional = ["downgrade", "hand_over", "store_result", "guard", "list_names", "diagnose"]
+    optional = [
+        "downgrade",
+        "hand_over",
+        "store_result",
+        "guard_transaction",
+        "list_names",
+        "diagnose",
+    ]
     async with server_unreachable(client):
         for method in required + [name for name in optional if hasattr(backend, name)]:
             with pytest.raises(TransientError):

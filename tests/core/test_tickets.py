@@ -183,7 +183,7 @@ async def test_waiter_acquires_after_the_adopter_releases(
     lease = await locks.lock("n").acquire()
     controller = get_controller(lease)
     await lease.hand_over(within=1)
-    await controller.extend_once(30, timeout=1)
+    await controller.extend_without_retry(30, timeout=1)
     assert 995 < await redis.pttl(KEY) <= 1000
 
 

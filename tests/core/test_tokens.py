@@ -34,13 +34,13 @@ def test_holder_format() -> None:
 def test_lease_format(suffix: str, owner_token: str, access: str | None, limit: int) -> None:
     assert _tokens.format_owner_token(HOLDER, 45, suffix) == owner_token
     assert _tokens.parse_holder(owner_token) == HOLDER
-    assert _tokens.parse_access(owner_token) == access
+    assert _tokens.parse_access_mode(owner_token) == access
     assert _tokens.parse_permits(owner_token) == limit
-    assert not _tokens.is_member_token(owner_token)
+    assert not _tokens.is_partition_member_token(owner_token)
 
     value = f"{owner_token}/7"
-    assert _tokens.format_value(owner_token, 7) == value
-    assert _tokens.parse_value(value) == (owner_token, 7, HOLDER)
+    assert _tokens.format_lock_value(owner_token, 7) == value
+    assert _tokens.parse_lock_value(value) == (owner_token, 7, HOLDER)
     assert _tokens.parse_owner_token(value) == owner_token
     assert _tokens.parse_fencing_token(value) == 7
     assert _tokens.describe_holder(value) == HOLDER
@@ -58,8 +58,10 @@ def test_cooldown_format() -> None:
 
 def test_partition_member_format() -> None:
     assert _tokens.mark_as_partition_member(45) == 50000000000000000045
-    assert _tokens.is_member_token(f"{HOLDER}:50000000000000000045r")
-    assert not _tokens.is_member_token(f"{HOLDER}:18446744073709551615r")  # The largest secret.
+    assert _tokens.is_partition_member_token(f"{HOLDER}:50000000000000000045r")
+    assert not _tokens.is_partition_member_token(
+        f"{HOLDER}:18446744073709551615r"
+    )  # The largest secret.
 
 
 def test_ticket_format() -> None:
@@ -70,7 +72,7 @@ def test_ticket_format() -> None:
     assert Ticket.parse(TICKET_TEXT) == ticket
     assert ticket.fencing_token == 7
     assert _tokens.is_ticket(ticket.value)
-    assert _tokens.parse_value(ticket.value) == (f"{HOLDER}:45", 7, HOLDER)
+    assert _tokens.parse_lock_value(ticket.value) == (f"{HOLDER}:45", 7, HOLDER)
     assert not _tokens.is_ticket(f"{HOLDER}:45/0")  # A lease without a fencing token.
     assert not _tokens.is_ticket(f"{HOLDER}:0/07")
 
@@ -86,4 +88,4 @@ def test_adopted_lease_format() -> None:
     "text", ["", CLIENT_ID, f"{HOLDER}:45", f"{HOLDER}:45x/7", f"{HOLDER}:45/7\n", "web:01:45/7"]
 )
 def test_other_values_are_not_parsed(text: str) -> None:
-    assert _tokens.parse_value(text) is None
+    assert _tokens.parse_lock_value(text) is None

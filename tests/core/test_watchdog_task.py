@@ -108,7 +108,7 @@ async def test_hanging_request_delays_neither_other_extensions_nor_the_loss(
 async def test_loss_between_two_retries_is_reported_at_the_deadline(
     locks: LockClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Retries fall on time steps, so the deadlines must cover different offsets within a step.
+    # Retries fall on timer ticks, so the deadlines must cover different offsets within a tick.
     for ttl in (0.3, 0.302, 0.304):
         lease = await locks.lock(str(ttl), ttl=ttl).acquire()
         break_extensions(monkeypatch, lease, failures=100)
@@ -121,7 +121,7 @@ async def test_lease_that_fails_its_batch_is_retried_alone(
     locks: LockClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        _clock, "compute_due_step", lambda now, _: int(now / _clock.TIMER_STEP_S) + 20
+        _clock, "compute_due_tick", lambda now, _: int(now / _clock.TIMER_TICK_S) + 20
     )
     bad, good = await asyncio.gather(*(locks.lock(n, ttl=3).acquire() for n in ("bad", "good")))
     requests = break_extensions(monkeypatch, bad, failures=1)

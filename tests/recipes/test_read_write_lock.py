@@ -1005,8 +1005,8 @@ def test_owner_token_suffix_encodes_access_mode_and_limit(
 ) -> None:
     """Only the suffix counts, even if the client's label contains the same letters."""
     token = _tokens.format_owner_token(_tokens.format_holder("srw-s7", "0" * 32), 45) + suffix
-    assert _tokens.parse_access(token) == access
+    assert _tokens.parse_access_mode(token) == access
     assert _tokens.parse_permits(token) == limit
-    value = _tokens.parse_value(f"{token}/7")
+    value = _tokens.parse_lock_value(f"{token}/7")
     assert value == (token, 7, f"srw-s7:{'0' * 32}")
-    assert _tokens.parse_value(f"{token}x/7") is None
+    assert _tokens.parse_lock_value(f"{token}x/7") is None

@@ -255,7 +255,7 @@ async def test_acquire_sent_after_a_downgrade_asks_for_read_access(
     shared_driver: SharedScriptDriver, make_client: MakeClient
 ) -> None:
     """A quorum grants the lock, and the writer downgrades, while one node is still connecting."""
-    backend = make_client()._get_runtime().backend
+    backend = make_client()._get_or_create_runtime().backend
     writer = Acquisition("x", f"{CLIENT_3}:1w", is_shared=True)
     acquiring = asyncio.ensure_future(
         backend.acquire(writer, ttl_ms=60_000, waiter_ttl_ms=0, timeout=30)

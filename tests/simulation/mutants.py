@@ -178,7 +178,7 @@ _SINGLE_SERVER_MUTANTS: Final = (
         "on_message=len,",
     ),
     attribute_mutant("deadline is not monitored", Watchdog, "_watch_deadline", do_nothing),
-    attribute_mutant("watchdog is never stopped", Watchdog, "stop", do_nothing),
+    attribute_mutant("watchdog is never stopped", Watchdog, "unwatch", do_nothing),
     source_mutant(
         "cleanup is not shielded",
         "aiodlock/_core/tasks.py",

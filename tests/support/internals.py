@@ -68,10 +68,10 @@ from aiodlock._core.backend import (
     Refused,
     Released,
     SupportsDowngrade,
-    SupportsGuard,
     SupportsHandOver,
     SupportsQueue,
-    SupportsResults,
+    SupportsResultCache,
+    SupportsTransactionGuard,
     TransientError,
 )
 from aiodlock._core.clock import MAX_TTL_S

@@ -242,7 +242,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         self, leases: Sequence[LeaseRef[EtcdContender]], *, ttl_ms: int, timeout: float
     ) -> Sequence[float | NotOwned | LockError | TransientError]:
         (acquisition,) = [lease.acquisition for lease in leases]
-        contender = acquisition.get_state()
+        contender = acquisition.get_backend_state()
 
         async def extend() -> float | NotOwned:
             # Apply the caller's `timeout` too. If a member is unresponsive, waiting for the full
@@ -263,7 +263,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         cooldown_until: float | None = None,
         retry: bool = True,
     ) -> Released:
-        contender = acquisition.get_state()
+        contender = acquisition.get_backend_state()
 
         async def release() -> Released:
             async with contender.mutex:
@@ -322,7 +322,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         )
         return await retry_request(partial(self._request, "other", name, query), timeout)
 
-    def key_for(self, name: str) -> str:
+    def get_storage_key(self, name: str) -> str:
         return build_path(self._prefix, name)
 
     async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:

@@ -177,7 +177,7 @@ class EtcdContender:
         assert self.lease is not None
         self._valid_until = min(clock.now() + ttl, self.lease.expires_at)
         deadline = clock.compute_deadline(self._valid_until - ttl, clock.to_milliseconds(ttl))
-        return Granted(tokens.format_value(self.token, self.revision), self.revision, deadline)
+        return Granted(tokens.format_lock_value(self.token, self.revision), self.revision, deadline)
 
     # Extending
 

@@ -6,7 +6,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from ..._core.backend import HolderRecord, LockSnapshot, WaiterRecord
-from ..._core.tokens import parse_value
+from ..._core.tokens import parse_lock_value
 from .connection import EtcdGateway
 from .keys import (
     OLDEST_FIRST,
@@ -33,7 +33,7 @@ async def read_snapshot(
     if not (entries := parse_entries(response)):
         return LockSnapshot()
     first, *waiter_entries = entries
-    fencing_token = first.revision if parse_value(first.value) else None
+    fencing_token = first.revision if parse_lock_value(first.value) else None
     holder = HolderRecord(
         first.value, await lease_pool.time_to_live(first.lease_id), fencing_token, None
     )

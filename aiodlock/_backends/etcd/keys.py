@@ -49,8 +49,8 @@ class LockEntry(NamedTuple):
 
         For a key that another library created, this is the last segment of the key instead.
         """
-        value = tokens.format_value(self.owner, self.revision)
-        return value if tokens.parse_value(value) else self.owner
+        value = tokens.format_lock_value(self.owner, self.revision)
+        return value if tokens.parse_lock_value(value) else self.owner
 
     @property
     def waited(self) -> float:

@@ -27,10 +27,10 @@ from ..._core.backend import (
     Refused,
     Released,
     SupportsDowngrade,
-    SupportsGuard,
     SupportsHandOver,
     SupportsQueue,
-    SupportsResults,
+    SupportsResultCache,
+    SupportsTransactionGuard,
     TicketAcquisition,
     TransientError,
     Waiter,
@@ -67,8 +67,8 @@ class PostgresBackend(
     SupportsQueue[AcquisitionState],
     SupportsDowngrade[AcquisitionState],
     SupportsHandOver[AcquisitionState],
-    SupportsResults[AcquisitionState],
-    SupportsGuard[AcquisitionState],
+    SupportsResultCache[AcquisitionState],
+    SupportsTransactionGuard[AcquisitionState],
 ):
     """The PostgreSQL backend. It supports every type of lock and normally uses one connection.
 
@@ -170,7 +170,9 @@ class PostgresBackend(
             await self.release(
                 acquisition.handed_over, timeout=timeout, cooldown_until=cooldown_until, retry=retry
             )
-        return Released(reply[0] == "ours", reply[1], acquisition.get_state().release_count > 1)
+        return Released(
+            reply[0] == "ours", reply[1], acquisition.get_backend_state().release_count > 1
+        )
 
     async def force_release(
         self, name: str, token: str, *, is_shared: bool, timeout: float
@@ -179,7 +181,9 @@ class PostgresBackend(
         status, current_value, *_ = await self._request_with_retry(
             lambda: ReleaseCall(self._prefix, target, None), timeout
         )
-        return Released(status == "ours", current_value, target.get_state().release_count > 1)
+        return Released(
+            status == "ours", current_value, target.get_backend_state().release_count > 1
+        )
 
     async def downgrade(
         self, acquisition: Acquisition[AcquisitionState], *, timeout: float
@@ -208,7 +212,7 @@ class PostgresBackend(
         payload: str,
         timeout: float,
     ) -> NotOwned | None:
-        acquisition, state = lease.acquisition, lease.acquisition.get_state()
+        acquisition, state = lease.acquisition, lease.acquisition.get_backend_state()
         # Count this request as a release until its response arrives. If the response is lost, a
         # later release may find the lease already gone, and must know that this request could be
         # the cause.
@@ -225,7 +229,7 @@ class PostgresBackend(
                 await self.release(acquisition, timeout=timeout)
         return _parse_not_owned(reply)
 
-    async def guard(
+    async def guard_transaction(
         self, lease: LeaseRef[AcquisitionState], connection: object, *, timeout: float
     ) -> NotOwned | None:
         async def check_ownership() -> NotOwned | None:
@@ -286,7 +290,7 @@ class PostgresBackend(
             guard_pids=tuple(pids),
         )
 
-    def key_for(self, name: str) -> str:
+    def get_storage_key(self, name: str) -> str:
         return build_key(self._prefix, name)
 
     async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:

@@ -23,7 +23,7 @@ from ..._core.backend import (
     SupportsDowngrade,
     SupportsHandOver,
     SupportsQueue,
-    SupportsResults,
+    SupportsResultCache,
     TransientError,
     Waiter,
 )
@@ -63,7 +63,7 @@ class RedisBackend(
     SupportsQueue[AcquisitionState],
     SupportsDowngrade[AcquisitionState],
     SupportsHandOver[AcquisitionState],
-    SupportsResults[AcquisitionState],
+    SupportsResultCache[AcquisitionState],
 ):
     """Stores locks on a Redis server or a Redis Cluster.
 
@@ -159,7 +159,9 @@ class RedisBackend(
             # if a duplicate of the request is still in flight, because that could still acquire the
             # lock.
             if waiter_ttl_ms == 0:
-                acquisition.needs_release = bool(acquisition.get_state().pending_connection_ids)
+                acquisition.needs_release = bool(
+                    acquisition.get_backend_state().pending_connection_ids
+                )
         elif reply[3] and token in self._waiters and token not in self._notified_tokens:
             # The lock had already been handed off to this waiter, but no notification arrived. The
             # Pub/Sub connection may be broken.
@@ -237,7 +239,7 @@ class RedisBackend(
         try:
             return call.parse_reply(await self._executor.execute(call, timeout, retry=True))
         except WrongLockTypeError:
-            return Released(False, NOT_A_LOCK, target.get_state().release_count > 1)
+            return Released(False, NOT_A_LOCK, target.get_backend_state().release_count > 1)
 
     async def downgrade(
         self, acquisition: Acquisition[AcquisitionState], *, timeout: float
@@ -298,7 +300,7 @@ class RedisBackend(
         self._subscribed_tokens.discard(token)
         self._notified_tokens.discard(token)
 
-    def key_for(self, name: str) -> str:
+    def get_storage_key(self, name: str) -> str:
         return build_keys(self._prefix, name).lock
 
     async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:

@@ -30,7 +30,7 @@ class ExtendCall(ScriptCall):
     script = EXTEND
 
     def __init__(self, leases: Sequence[LeaseRef[AcquisitionState]], ttl_ms: int) -> None:
-        self._states = [lease.acquisition.get_state() for lease in leases]
+        self._states = [lease.acquisition.get_backend_state() for lease in leases]
         self.name, self.key = leases[0].acquisition.name, self._states[0].keys.lock
         self._leases = leases
         self._ttl_ms = ttl_ms

@@ -185,7 +185,7 @@ class AcquireCall(ScriptCall):
 
     def parse_reply(self, reply: list[Any]) -> Granted | Refused:
         if reply[0] == 1:
-            value = tokens.format_value(self._acquisition.token, reply[1])
+            value = tokens.format_lock_value(self._acquisition.token, reply[1])
             return Granted(value, reply[1], clock.compute_deadline(self.sent_at, self._ttl_ms))
         if reply[0] == -1:
             raise AssertionError(
@@ -341,7 +341,7 @@ class ConfirmCall(SimpleScriptCall):
     def __init__(
         self, acquisition: Acquisition[AcquisitionState], *, ttl_ms: int, fencing_token: int
     ) -> None:
-        keys = acquisition.get_state().keys
+        keys = acquisition.get_backend_state().keys
         args = acquisition.token, str(ttl_ms), str(fencing_token)
         super().__init__(CONFIRM, acquisition.name, [keys.lock, keys.fence], *args)
 
@@ -407,7 +407,7 @@ class SharedExtendCall(_SharedHolderCall):
         self, acquisition: Acquisition[AcquisitionState], value: str, *, ttl_ms: int
     ) -> None:
         fencing_token = str(tokens.parse_fencing_token(value))
-        keys = acquisition.get_state().keys
+        keys = acquisition.get_backend_state().keys
         args = acquisition.token, str(ttl_ms), fencing_token
         super().__init__(SHARED_EXTEND, acquisition.name, [keys.lock, keys.grants], *args)
 
@@ -428,7 +428,7 @@ class SharedConfirmCall(_SharedHolderCall):
     def __init__(
         self, acquisition: Acquisition[AcquisitionState], *, ttl_ms: int, fencing_token: int
     ) -> None:
-        keys = acquisition.get_state().keys
+        keys = acquisition.get_backend_state().keys
         read_flag = str(int(acquisition.is_downgraded))
         args = acquisition.token, str(ttl_ms), str(fencing_token), read_flag
         super().__init__(
@@ -516,13 +516,13 @@ ACQUIRE_CALLS: Final[dict[type[Acquisition], Callable[..., AcquireCall]]] = {
 
 def build_hand_over_call(lease: LeaseRef[AcquisitionState], ticket: str, ttl_ms: int) -> ScriptCall:
     """Build the call that replaces a lease with a ticket, which another process can adopt."""
-    name, keys = lease.acquisition.name, lease.acquisition.get_state().keys
+    name, keys = lease.acquisition.name, lease.acquisition.get_backend_state().keys
     return SimpleScriptCall(HAND_OVER, name, [keys.lock], lease.value, ticket, str(ttl_ms))
 
 
 def build_store_result_call(lease: LeaseRef[AcquisitionState], result: OnceResult) -> ScriptCall:
     """Build the call that caches a result and releases the lease."""
-    name, keys = lease.acquisition.name, lease.acquisition.get_state().keys
+    name, keys = lease.acquisition.name, lease.acquisition.get_backend_state().keys
     channel_prefix = build_channel_prefix(keys.lock.partition("{")[0])
     args = lease.value, result.text, str(result.ttl_ms)
     return SimpleScriptCall(

@@ -132,7 +132,7 @@ class RedisFactory(BackendFactory):
             self.redis, self._is_inherited = copy_with_new_pool(self.redis), False
         return make_router_factory(self.redis, request_timeout=request_timeout)
 
-    def reset(self) -> None:
+    def recreate_resources(self) -> None:
         # Replace the redis-py client only if this factory created it, not if the user supplied it.
         if self._client_factory is not None:
             self.redis = self._client_factory()
@@ -140,7 +140,7 @@ class RedisFactory(BackendFactory):
     def after_fork(self) -> object:
         parent_client = self.redis
         self._is_inherited = self._client_factory is None
-        self.reset()
+        self.recreate_resources()
         return parent_client
 
     async def aclose(self) -> None:
@@ -186,9 +186,9 @@ class QuorumFactory(BackendFactory):
             request_timeout=request_timeout,
         )
 
-    def reset(self) -> None:
+    def recreate_resources(self) -> None:
         for factory in self._node_factories:
-            factory.reset()
+            factory.recreate_resources()
 
     def after_fork(self) -> object:
         return [factory.after_fork() for factory in self._node_factories]

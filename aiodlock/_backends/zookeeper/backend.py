@@ -120,7 +120,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         async def extend(
             acquisition: Acquisition[ZooKeeperContender],
         ) -> float | NotOwned | LockError | TransientError:
-            contender = acquisition.get_state()
+            contender = acquisition.get_backend_state()
             try:
                 return await self._request(acquisition.name, contender.extend(ttl_ms), timeout)
             except (LockError, TransientError) as error:
@@ -136,7 +136,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         cooldown_until: float | None = None,
         retry: bool = True,
     ) -> Released:
-        contender = acquisition.get_state()
+        contender = acquisition.get_backend_state()
         contender.is_abandoned = True
         if (
             cooldown_until is not None
@@ -160,7 +160,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         contender = ZooKeeperContender(token, self._requests, self._wake_waiter)
 
         async def release() -> Released:
-            contender.attach(LockQueue(self._get_any_session(), self.key_for(name)))
+            contender.attach(LockQueue(self._get_any_session(), self.get_storage_key(name)))
             # The name of the znode is unknown. This flag makes the contender search for it by owner
             # token.
             contender.is_in_doubt = True
@@ -171,7 +171,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
     async def inspect(
         self, name: str, *, timeout: float, include_waiters: bool = False
     ) -> LockSnapshot:
-        path = self.key_for(name)
+        path = self.get_storage_key(name)
         return await self._request_with_retry(
             name,
             lambda: LockQueue(self._get_any_session(), path).read_snapshot(
@@ -180,7 +180,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             timeout,
         )
 
-    def key_for(self, name: str) -> str:
+    def get_storage_key(self, name: str) -> str:
         return f"{self._url.path}/{self._container_prefix}{_escape(name)}}}"
 
     async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:
@@ -262,7 +262,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
     async def _get_queue(self, name: str, ttl_ms: int) -> LockQueue:
         session = await self._connect_session(ttl_ms)
         if (session, name) not in self._queues:
-            self._queues[session, name] = LockQueue(session, self.key_for(name))
+            self._queues[session, name] = LockQueue(session, self.get_storage_key(name))
         return self._queues[session, name]
 
     async def _connect_session(self, ttl_ms: int) -> ZooKeeperSession:

@@ -194,7 +194,7 @@ class ZooKeeperContender:
             if (index := await self._locate_in_queue(queue, connection)) is None:
                 continue
             if index == 0 and czxid is not None:
-                return Granted(tokens.format_value(self._token, czxid), czxid, deadline)
+                return Granted(tokens.format_lock_value(self._token, czxid), czxid, deadline)
             if index > 0 and (
                 refused := await self._wait_or_withdraw(queue, connection, index, may_wait)
             ):

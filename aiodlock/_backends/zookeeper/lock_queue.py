@@ -47,8 +47,8 @@ class LockZnode(NamedTuple):
 
         For a znode that another library created, return only the token in its name.
         """
-        value = tokens.format_value(self.token, fencing_token)
-        return value if tokens.parse_value(value) else self.token
+        value = tokens.format_lock_value(self.token, fencing_token)
+        return value if tokens.parse_lock_value(value) else self.token
 
 
 def parse_znode(name: str) -> LockZnode | None:

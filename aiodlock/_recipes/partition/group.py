@@ -25,7 +25,7 @@ class PartitionGroup:
     def __init__(
         self, get_runtime: Callable[[], ClientRuntime], name: str, options: ResolvedOptions
     ) -> None:
-        self._get_runtime = get_runtime
+        self._get_or_create_runtime = get_runtime
         self._options = options
         self.name = validate_stable_name(name)
         self.join_lock = Lock(get_runtime, name, options, _MEMBERSHIP_POLICY)
@@ -45,7 +45,7 @@ class PartitionGroup:
     def make_item_lock(self, name: str) -> Lock:
         """Return the lock for one item."""
         lock_name = validate_stable_name(":".join((self.name, validate_name(name))))
-        return Lock(self._get_runtime, lock_name, self._options)
+        return Lock(self._get_or_create_runtime, lock_name, self._options)
 
     def make_item_locks(self, items: object) -> dict[str, Lock]:
         """Validate the user's item list, and return a mapping from item name to lock."""
@@ -74,7 +74,7 @@ def list_members_by_age(snapshot: LockSnapshot) -> list[HolderRecord]:
 
 def is_member(record: HolderRecord) -> bool:
     """Return whether a holder of the group's lock is a member, not an unrelated reader."""
-    return record.access == "reading" and tokens.is_member_token(record.owner_token)
+    return record.access == "reading" and tokens.is_partition_member_token(record.owner_token)
 
 
 class _MembershipPolicy(SharedLockPolicy):

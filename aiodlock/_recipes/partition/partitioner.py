@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Self
 
 from ..._core.scope import LeaseScope
-from ..._core.tasks import can_await, wait_shielded
+from ..._core.tasks import can_await_during_exit, wait_shielded
 from .group import PartitionGroup
 from .member import PartitionMember
 
@@ -82,7 +82,7 @@ class Partitioner:
             if self._task.done():
                 self._task.result()
         except BaseException as error:
-            if can_await(error):
+            if can_await_during_exit(error):
                 await self._stop_member()
             raise
         self._scope = LeaseScope()
@@ -96,7 +96,7 @@ class Partitioner:
     ) -> None:
         scope, self._scope, task = self._scope, None, self._task
         assert scope is not None
-        if not can_await(error):
+        if not can_await_during_exit(error):
             if not task.get_loop().is_closed():
                 task.get_loop().call_soon_threadsafe(task.cancel)
             return

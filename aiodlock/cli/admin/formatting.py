@@ -86,7 +86,7 @@ class LockReport:
         limits = [
             tokens.parse_permits(token)
             for token in owner_tokens
-            if tokens.parse_access(token) == "permit"
+            if tokens.parse_access_mode(token) == "permit"
         ]
         return int(min(limits)) if limits else None
 
@@ -96,7 +96,7 @@ class LockReport:
         if self.snapshot.foreign_type:
             return "not a lock"
         for first in self.snapshot.holders:
-            if tokens.parse_value(first.value) is None:
+            if tokens.parse_lock_value(first.value) is None:
                 return "foreign"
             if is_ticket(first.value):
                 return "ticket"
@@ -104,7 +104,7 @@ class LockReport:
         if self.snapshot.guard_pids:
             return "guarded"
         for waiter in self.snapshot.queue:
-            return _KIND_BY_ACCESS[tokens.parse_access(waiter.token)]
+            return _KIND_BY_ACCESS[tokens.parse_access_mode(waiter.token)]
         return "free"
 
 
@@ -291,7 +291,7 @@ def full_report_to_json(report: LockReport) -> dict[str, Any]:
 
 def format_holder(record: HolderRecord) -> str:
     """Return the holder ID for display, without the secret part of the owner token."""
-    if tokens.parse_value(record.value):
+    if tokens.parse_lock_value(record.value):
         return tokens.parse_holder(record.owner_token)
     # This lock was acquired by another library. The stored value may be that library's secret owner
     # token, so show only the first 8 characters.
@@ -305,7 +305,7 @@ def _is_cooldown(record: HolderRecord) -> bool:
 
 
 def _format_waiter(token: str) -> str:
-    parsed = tokens.parse_value(tokens.format_value(token, 0))
+    parsed = tokens.parse_lock_value(tokens.format_lock_value(token, 0))
     return parsed.holder if parsed else "(unknown)"
 
 
@@ -380,7 +380,7 @@ def _format_queue(snapshot: LockSnapshot, max_waiters: int | None) -> list[str]:
         return []
     rows = []
     for position, waiter in enumerate(snapshot.queue[:max_waiters], 1):
-        access = tokens.parse_access(waiter.token)
+        access = tokens.parse_access_mode(waiter.token)
         label = escape_control_chars(_format_waiter(waiter.token)) + (
             f", {access}" if access else ""
         )

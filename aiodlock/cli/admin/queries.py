@@ -62,7 +62,7 @@ class AdminClient:
         with self._translate_errors(name):
             snapshot = await backend.inspect(name, timeout=self._timeout, include_waiters=True)
         votes = dict(zip(self.addresses, snapshot.votes.values(), strict=False))
-        return LockReport(name, backend.key_for(name), snapshot._replace(votes=votes))
+        return LockReport(name, backend.get_storage_key(name), snapshot._replace(votes=votes))
 
     async def fetch_listing(self, pattern: str, limit: int) -> LockListing:
         """Return the state of up to `limit` locks whose names match `pattern`.

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from importlib import resources
 from typing import Final
 
-from aiodlock._core.backend import Observation
+from aiodlock._core.backend import DiagnosticResult
 
 
 class Severity(enum.StrEnum):
@@ -54,7 +54,9 @@ class Finding:
     address: str = ""
 
 
-def build_findings(observations: Iterable[Observation], default_address: str = "") -> list[Finding]:
+def build_findings(
+    observations: Iterable[DiagnosticResult], default_address: str = ""
+) -> list[Finding]:
     """Convert a backend's observations to findings.
 
     An observation that has no server address is given `default_address`.

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from aiodlock import LockClient, LockError, NotAllowedError
 from aiodlock._backends import create_diagnostics_factory
 from aiodlock._core import clock
-from aiodlock._core.backend import Diagnosis, Observation, TransientError
+from aiodlock._core.backend import Diagnosis, DiagnosticResult, TransientError
 from aiodlock._core.clock import MAX_TTL_S, MIN_TTL_S
 from aiodlock._core.validation import validate_prefix
 from aiodlock.cli import options
@@ -121,20 +121,20 @@ async def _diagnose(locks: LockClient, config: DiagnosticsConfig) -> Diagnosis:
     """
     from aiodlock._backends.diagnostics import classify_latency
 
-    observations: list[Observation] = []
+    observations: list[DiagnosticResult] = []
     try:
         backend = options.get_backend(locks)
         diagnosis = await backend.diagnose(ttl=config.ttl, timeout=_DIAGNOSE_TIMEOUT_S)
         if diagnosis.includes_latency:
             return diagnosis
         observations += diagnosis.observations
-        final_observation = Observation(
+        final_observation = DiagnosticResult(
             *classify_latency(await _measure_acquire_latencies(locks), config)
         )
     except NotAllowedError as error:
-        final_observation = Observation("refused", str(error))
+        final_observation = DiagnosticResult("refused", str(error))
     except (TransientError, LockError) as error:
-        final_observation = Observation("unreachable", str(error))
+        final_observation = DiagnosticResult("unreachable", str(error))
     is_reachable = bool(observations) or final_observation.id != "unreachable"
     return Diagnosis([*observations, final_observation], is_reachable, includes_latency=True)
 

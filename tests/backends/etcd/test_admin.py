@@ -110,7 +110,7 @@ async def test_full_quota_is_reported_and_holder_can_still_extend() -> None:
             with pytest.raises(AssertionError, match="space exceeded"):
                 await etcd.request("kv/put", key=b64("large"), value=b64("x" * 600_000))
             with pytest.raises(TransientError, match="compact and defragment"):
-                await locks._get_runtime().backend.acquire(
+                await locks._get_or_create_runtime().backend.acquire(
                     Acquisition("b", "token"), ttl_ms=30_000, waiter_ttl_ms=0, timeout=30
                 )
             assert await lease.extend() > 20

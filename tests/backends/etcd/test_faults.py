@@ -24,7 +24,7 @@ pytestmark = pytest.mark.deep
 
 
 def get_backend(locks: LockClient) -> Any:
-    return locks._get_runtime().backend
+    return locks._get_or_create_runtime().backend
 
 
 async def start_waiter(locks: LockClient) -> asyncio.Task[Lease]:

@@ -52,7 +52,7 @@ def make_extensions_due(locks: LockClient, leases: list[Lease]) -> None:
     assert locks._runtime is not None
     watchdog = locks._runtime._watchdog
     for controller in map(get_controller, leases):
-        watchdog.stop(controller)
+        watchdog.unwatch(controller)
         watchdog._schedule(controller, 0)
 
 
@@ -66,7 +66,7 @@ async def test_batch_contains_at_most_100_leases(
             await redis.pexpire(f"aiodlock:{{{lease.name}}}", 10_000)
         calls = proxy.requests["EVALSHA"]
         make_extensions_due(locks, leases)
-        await wait_until(lambda: all(get_controller(lease).due_step or 0 for lease in leases))
+        await wait_until(lambda: all(get_controller(lease).due_tick or 0 for lease in leases))
         assert proxy.requests["EVALSHA"] - calls == 3
         assert min(await read_ttls_ms(redis, leases)) > 10_000
 

@@ -18,7 +18,7 @@ async def test_lease_and_queue_survive_leader_crash() -> None:
         url = ensemble_url(servers).replace("//", "//me:secret@")
         locks, other_locks = (LockClient.from_url(url, request_timeout=30) for _ in range(2))
         async with locks, other_locks:
-            backend: Any = locks._get_runtime().backend
+            backend: Any = locks._get_or_create_runtime().backend
             diagnosis = await backend.diagnose(ttl=30, timeout=30)
             assert "failover" in [observation.id for observation in diagnosis.observations]
             lease = await locks.lock("a").acquire()

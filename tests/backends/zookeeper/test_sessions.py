@@ -352,7 +352,7 @@ async def test_cancellation_at_any_loop_iteration_leaves_no_znode(
             task.cancel()
             await asyncio.wait([task])
             assert task.cancelled() or task.result()
-            await locks._get_runtime().background.wait_for_short_tasks()
+            await locks._get_or_create_runtime().background.wait_for_short_tasks()
             assert len(await harness.leftovers()) == 1
 
 
@@ -462,7 +462,7 @@ async def test_tls_verifies_certificate_and_host_name(
             async with LockClient.from_url(
                 url.replace("127.0.0.1", host), request_timeout=30
             ) as locks:
-                backend: Any = locks._get_runtime().backend
+                backend: Any = locks._get_or_create_runtime().backend
                 # Connecting fails immediately, whereas acquire() retries.
                 await backend._get_any_session().get_connection()
                 await acquire_and_release(locks)

@@ -9,7 +9,7 @@ import statistics
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from ...._core.backend import Observation
+from ...._core.backend import DiagnosticResult
 from ...diagnostics import (
     DiagnosticsConfig,
     classify_latency,
@@ -57,7 +57,7 @@ _PROBE_PURPOSES: Final = {
 
 def run_checks(
     facts: ServerFacts, config: DiagnosticsConfig, *, is_quorum_node: bool = False
-) -> list[Observation]:
+) -> list[DiagnosticResult]:
     """Run all checks on the facts about one server.
 
     Args:
@@ -86,7 +86,7 @@ def run_checks(
         _report_unavailable(facts),
     ]
     results = [(finding_id, text) for check in checks for finding_id, text in check]
-    return [Observation(finding_id, text, facts.address) for finding_id, text in results]
+    return [DiagnosticResult(finding_id, text, facts.address) for finding_id, text in results]
 
 
 # Each check yields `(finding ID, text)` pairs. If a check finds no problem, the ID is the name of

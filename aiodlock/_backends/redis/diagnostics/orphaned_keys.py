@@ -121,7 +121,7 @@ async def _find_foreign_locks(
     for key, value in zip(lock_keys, values, strict=True):
         if isinstance(value, Exception):
             probe.facts.unavailable["GETRANGE"] = format_server_error(value)
-        elif value and tokens.parse_value(value) is None:
+        elif value and tokens.parse_lock_value(value) is None:
             result.foreign.append(key)
 
 

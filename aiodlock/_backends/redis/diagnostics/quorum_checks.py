@@ -5,24 +5,26 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import combinations
 
-from ...._core.backend import Observation
+from ...._core.backend import DiagnosticResult
 from .checks import MAX_CLOCK_OFFSET_S
 from .facts import ServerFacts
 
 
-def run_quorum_checks(nodes: Sequence[ServerFacts]) -> list[Observation]:
+def run_quorum_checks(nodes: Sequence[ServerFacts]) -> list[DiagnosticResult]:
     """Return the problems that make `nodes` unsuitable as a Redlock quorum.
 
     If there are none, return one finding that says how many nodes can fail.
     """
     checks = (_check_availability, _check_node_count, _check_independence, _check_topology)
     findings = [
-        Observation(finding_id, text, "") for check in checks for finding_id, text in check(nodes)
+        DiagnosticResult(finding_id, text, "")
+        for check in checks
+        for finding_id, text in check(nodes)
     ]
     if findings:
         return findings
     tolerated = (len(nodes) - 1) // 2
-    return [Observation("quorum", f"{len(nodes)} nodes; {tolerated} can fail", "")]
+    return [DiagnosticResult("quorum", f"{len(nodes)} nodes; {tolerated} can fail", "")]
 
 
 def _check_availability(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:

@@ -185,7 +185,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             raise TransientError("the lock was lost before its fencing token could be stored")
         if deadline <= clock.now():
             raise TransientError("the lock expired while its fencing token was being stored")
-        value = tokens.format_value(acquisition.token, contender.fencing_token)
+        value = tokens.format_lock_value(acquisition.token, contender.fencing_token)
         return Granted(value, contender.fencing_token, confirmed)
 
     async def extend(
@@ -202,7 +202,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         extension on. If no majority confirms the lease, nothing is restored, because another client
         may have held the lock in the meantime.
         """
-        contender = lease.acquisition.get_state()
+        contender = lease.acquisition.get_backend_state()
         if self._duplicate_node_message:
             return TransientError(self._duplicate_node_message)
         try:
@@ -294,7 +294,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         Other readers may acquire the lock before this method returns. A reader can form its
         majority from the nodes that are already downgraded and the nodes on which the lock is free.
         """
-        contender = acquisition.get_state()
+        contender = acquisition.get_backend_state()
         for node_state in contender.node_states:
             node_state.acquisition.is_downgraded = True
         result = await _retry_round(partial(self._confirm, contender, 0), timeout)
@@ -343,7 +343,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     def remove_waiter(self, token: str) -> None:
         """Do nothing, because a quorum has no queue."""
 
-    def key_for(self, name: str) -> str:
+    def get_storage_key(self, name: str) -> str:
         return build_keys(self._prefix, name).lock
 
     async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:
@@ -585,7 +585,7 @@ def _build_confirm_call(
 
 def _parse_owner_token(value: str | None) -> str | None:
     """Return the owner token in a lock value. The fencing token can differ between nodes."""
-    parsed = tokens.parse_value(value or "")
+    parsed = tokens.parse_lock_value(value or "")
     return parsed.owner_token if parsed else value
 
 
