@@ -235,7 +235,7 @@ _QUORUM_MUTANTS: Final = (
     source_mutant(
         "confirm round is skipped",
         _QUORUM_BACKEND,
-        "confirmed = await self._confirm(\n"
+        "confirmed = await self._confirm_lease(\n"
         "            contender, ttl_ms, timeout=max(remaining, _MIN_CONFIRM_TIMEOUT_S)\n"
         "        )",
         "confirmed = deadline",
@@ -250,7 +250,7 @@ _QUORUM_MUTANTS: Final = (
         "nodes are repaired after a failed round",
         _QUORUM_BACKEND,
         'if outcome == "yes":',
-        "contender.is_released or self._repair_nodes(contender, ttl_ms, timeout)\n"
+        "contender.is_released or self._restore_lease_on_nodes(contender, ttl_ms, timeout)\n"
         '        if outcome == "yes":',
         faults=("partition", "silence"),
         options=_FREQUENT_BREAKS,
@@ -300,8 +300,8 @@ _QUORUM_MUTANTS: Final = (
     source_mutant(
         "release skips nodes with pending requests",
         _QUORUM_BACKEND,
-        "or self._context.get_state(node_state.acquisition).pending_connection_ids",
-        "and not self._context.get_state(node_state.acquisition).pending_connection_ids",
+        "or self._context.get_or_create_state(node_state.acquisition).pending_connection_ids",
+        "and not self._context.get_or_create_state(node_state.acquisition).pending_connection_ids",
     ),
     source_mutant(
         "failed attempt is not released",
@@ -331,7 +331,9 @@ _QUORUM_MUTANTS: Final = (
         "        if fencing_token",
         ":\n            return [0, value]\n        if fencing_token",
     ),
-    attribute_mutant("unsent requests are sent after release", NodeState, "abandon", do_nothing),
+    attribute_mutant(
+        "unsent requests are sent after release", NodeState, "cancel_acquire", do_nothing
+    ),
     source_mutant(
         "nodes are repaired after release",
         _QUORUM_BACKEND,

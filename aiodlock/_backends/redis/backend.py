@@ -39,7 +39,7 @@ from .commands import (
     DowngradeCall,
     build_hand_over_call,
     build_store_result_call,
-    select_release_call,
+    get_release_call_factory,
 )
 from .connection.executor import ScriptExecutor
 from .connection.protocol import ScriptCall, decode_optional_text, translate_error
@@ -203,7 +203,7 @@ class RedisBackend(
         cooldown_until: float | None = None,
         retry: bool = True,
     ) -> Released:
-        make_call = select_release_call(
+        make_call = get_release_call_factory(
             is_shared=acquisition.is_shared, cooldown_until=cooldown_until
         )
         call = make_call(acquisition, self._context)
@@ -211,7 +211,7 @@ class RedisBackend(
             reply = await self._executor.execute(call, timeout, retry=retry)
         except WrongLockTypeError:
             return Released(
-                False, NOT_A_LOCK, self._context.get_state(acquisition).release_count > 1
+                False, NOT_A_LOCK, self._context.get_or_create_state(acquisition).release_count > 1
             )
         except TransientError:
             # The acquisition may still be in the server's queue. Remember it, so that the release
@@ -219,7 +219,7 @@ class RedisBackend(
             # cooldown, which a second release could end early, or if no acquire request was ever
             # sent.
             if cooldown_until is None and acquisition.was_sent:
-                self._track_unconfirmed_release(acquisition)
+                self._remember_failed_release(acquisition)
             raise
         self._unconfirmed_releases.pop(acquisition.token, None)
         # An unanswered hand-over request may have replaced the lease with a ticket, so release the
@@ -235,7 +235,9 @@ class RedisBackend(
         self, name: str, token: str, *, is_shared: bool, timeout: float
     ) -> Released:
         target: Acquisition[AcquisitionState] = Acquisition(name, token, is_shared)
-        call = select_release_call(is_shared=is_shared, cooldown_until=None)(target, self._context)
+        call = get_release_call_factory(is_shared=is_shared, cooldown_until=None)(
+            target, self._context
+        )
         try:
             return call.parse_reply(await self._executor.execute(call, timeout, retry=True))
         except WrongLockTypeError:
@@ -264,7 +266,7 @@ class RedisBackend(
     async def _end_lease(
         self, lease: LeaseRef[AcquisitionState], call: ScriptCall, timeout: float
     ) -> NotOwned | None:
-        state = self._context.get_state(lease.acquisition)
+        state = self._context.get_or_create_state(lease.acquisition)
         # Count this request as a release until its reply arrives. If the reply is lost, a later
         # release can then tell that this request may already have ended the lease.
         state.release_count += 1
@@ -324,7 +326,7 @@ class RedisBackend(
         await self._background.drain()
         await self._router.aclose()
 
-    def _track_unconfirmed_release(self, acquisition: Acquisition[AcquisitionState]) -> None:
+    def _remember_failed_release(self, acquisition: Acquisition[AcquisitionState]) -> None:
         """Remember a failed release, to repeat it if the acquisition is handed the lock later."""
         self._unconfirmed_releases[acquisition.token] = acquisition
         if len(self._unconfirmed_releases) > _MAX_UNCONFIRMED_RELEASES:

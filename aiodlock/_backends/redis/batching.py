@@ -90,9 +90,9 @@ class ExtendBatcher:
         """Return `(1, remaining ms)`, `(0, current value)` or an error for each lease."""
         is_shared = any(lease.acquisition.is_shared for lease in leases)
         if len(leases) > 1 and is_shared:
-            return await self._extend_each(leases, ttl_ms, timeout)
+            return await self._extend_individually(leases, ttl_ms, timeout)
         if is_shared:
-            return [await self._extend_shared(leases[0], ttl_ms, timeout)]
+            return [await self._extend_shared_lease(leases[0], ttl_ms, timeout)]
         deadline = clock.now() + timeout
         call = ExtendCall(leases, ttl_ms)
         error: LockError | TransientError | None = None
@@ -111,19 +111,19 @@ class ExtendBatcher:
                 self.max_batch = 1
             indexes = call.pending_indexes
             pending_leases = [leases[index] for index in indexes]
-            retried_results = await self._extend_each(
+            retried_results = await self._extend_individually(
                 pending_leases, ttl_ms, deadline - clock.now()
             )
             results |= zip(indexes, retried_results, strict=True)
         return [results.get(index, error or _RELEASED_ERROR) for index in range(len(leases))]
 
-    async def _extend_each(
+    async def _extend_individually(
         self, leases: Sequence[LeaseRef[AcquisitionState]], ttl_ms: int, timeout: float
     ) -> list[tuple[int, Any] | LockError | TransientError]:
         results = await asyncio.gather(*(self.extend([lease], ttl_ms, timeout) for lease in leases))
         return [result for (result,) in results]
 
-    async def _extend_shared(
+    async def _extend_shared_lease(
         self, lease: LeaseRef[AcquisitionState], ttl_ms: int, timeout: float
     ) -> tuple[int, Any] | LockError | TransientError:
         call = SharedExtendCall(lease.acquisition, lease.value, ttl_ms=ttl_ms)

@@ -111,7 +111,7 @@ class ClientContext:
     def get_keys(self, name: str) -> LockKeys:
         return _pack_keys(self._prefix, name, is_shared=False)[0]
 
-    def get_state(self, acquisition: Acquisition[AcquisitionState]) -> AcquisitionState:
+    def get_or_create_state(self, acquisition: Acquisition[AcquisitionState]) -> AcquisitionState:
         """Return the state of `acquisition`, creating it on first use."""
         state = acquisition.backend_state
         if state is None:
@@ -140,7 +140,7 @@ class AcquireCall(ScriptCall):
         ttl_ms: int,
         waiter_ttl_ms: int,
     ) -> None:
-        self._state = state = context.get_state(acquisition)
+        self._state = state = context.get_or_create_state(acquisition)
         self.script = SHARED_ACQUIRE if acquisition.is_shared else ACQUIRE
         self.name, self.key = acquisition.name, state.keys.lock
         self._packed_args = (
@@ -206,7 +206,7 @@ class ReleaseCall(ScriptCall):
     script = RELEASE
 
     def __init__(self, acquisition: Acquisition[AcquisitionState], context: ClientContext) -> None:
-        self._state = acquisition.backend_state or context.get_state(acquisition)
+        self._state = acquisition.backend_state or context.get_or_create_state(acquisition)
         self.name, self.key = acquisition.name, self._state.keys.lock
         self.acquisition = acquisition
         self._context = context
@@ -229,7 +229,7 @@ class ReleaseCall(ScriptCall):
     def to_single_key_call(self) -> ScriptCall | None:
         return SimpleScriptCall(DISCARD, self.name, [self.key], self.acquisition.token)
 
-    def is_conclusive(self, reply: Any) -> bool:
+    def is_hedged_reply_final(self, reply: Any) -> bool:
         # Only status 1 (released) is certain. Any other status may just mean that the original
         # request, which is still unanswered, has already released the lock.
         return bool(reply[0] == 1)
@@ -252,13 +252,13 @@ class SharedReleaseCall(ReleaseCall):
     script = SHARED_RELEASE
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
-        return is_admission_reply(reply)
+        return is_valid_shared_release_reply(reply)
 
     def to_single_key_call(self) -> ScriptCall:
         return SimpleScriptCall(SHARED_DISCARD, self.name, [self.key], self.acquisition.token)
 
     def on_reply(self, connection_id: int, reply: Any) -> None:
-        notify_admitted(self._context, reply)
+        wake_listed_waiters(self._context, reply)
 
     def parse_reply(self, reply: list[Any]) -> Released:
         """Return whether the caller's lease was released.
@@ -307,7 +307,7 @@ class ReleaseWithCooldownCall(ReleaseCall):
         return self
 
 
-def select_release_call(
+def get_release_call_factory(
     *, is_shared: bool, cooldown_until: float | None
 ) -> Callable[..., ReleaseCall]:
     """Return the constructor for the right kind of release call.
@@ -321,12 +321,12 @@ def select_release_call(
     return functools.partial(ReleaseWithCooldownCall, cooldown_until=cooldown_until)
 
 
-def is_admission_reply(reply: list[Any]) -> bool:
+def is_valid_shared_release_reply(reply: list[Any]) -> bool:
     """Return whether `reply` is valid for `shared_release.lua`: 0 or 1, then owner tokens."""
     return bool(reply) and reply[0] in (0, 1) and all(type(value) is bytes for value in reply[1:])
 
 
-def notify_admitted(context: ClientContext, reply: Any) -> None:
+def wake_listed_waiters(context: ClientContext, reply: Any) -> None:
     """Wake each waiter of this client whose owner token is listed in `reply`."""
     if isinstance(reply, list):
         for value in reply[1:]:
@@ -374,19 +374,19 @@ class DowngradeCall(ScriptCall):
     script = SHARED_RELEASE
 
     def __init__(self, acquisition: Acquisition[AcquisitionState], context: ClientContext) -> None:
-        state = context.get_state(acquisition)
+        state = context.get_or_create_state(acquisition)
         self.name, self.key = acquisition.name, state.keys.lock
         self._packed_args = state.packed_args + READ_FLAG + context.packed_identity
         self._context = context
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
-        return is_admission_reply(reply)
+        return is_valid_shared_release_reply(reply)
 
     def encode_args(self, connection_id: int) -> tuple[int, bytes]:
         return _DOWNGRADE_ARG_COUNT, self._packed_args
 
     def on_reply(self, connection_id: int, reply: Any) -> None:
-        notify_admitted(self._context, reply)
+        wake_listed_waiters(self._context, reply)
 
 
 class _SharedHolderCall(SimpleScriptCall):
@@ -480,7 +480,7 @@ class AdoptCall(_ExtraArgAcquireCall):
         )
 
 
-class RunOnceCall(_ExtraArgAcquireCall):
+class GetResultOrAcquireCall(_ExtraArgAcquireCall):
     """Returns the cached result of a `once()` call, or acquires the lock if there is none."""
 
     def __init__(
@@ -509,7 +509,7 @@ class RunOnceCall(_ExtraArgAcquireCall):
 
 ACQUIRE_CALLS: Final[dict[type[Acquisition], Callable[..., AcquireCall]]] = {
     TicketAcquisition: AdoptCall,
-    OnceAcquisition: RunOnceCall,
+    OnceAcquisition: GetResultOrAcquireCall,
 }
 """The call class for each type of acquisition that does not use `AcquireCall`."""
 

@@ -37,7 +37,7 @@ CLUSTER_INTERNALS: Final = (
 )
 
 
-def check_internals(names: tuple[str, ...] = INTERNALS, oldest: str = "5.3") -> None:
+def check_redis_py_internals(names: tuple[str, ...] = INTERNALS, oldest: str = "5.3") -> None:
     """Check that the installed redis-py has every undocumented attribute listed in `names`.
 
     Raises:
@@ -67,7 +67,7 @@ def check_cluster_support() -> None:
             f"Redis Cluster requires redis-py 8.0 or newer, found {redis.__version__}. "
             "Upgrade it: pip install 'redis>=8,<9'"
         )
-    check_internals(INTERNALS + CLUSTER_INTERNALS, oldest="8")
+    check_redis_py_internals(INTERNALS + CLUSTER_INTERNALS, oldest="8")
 
 
 def check_resp3_support(client: Redis | RedisCluster) -> None:

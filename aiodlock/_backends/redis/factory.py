@@ -21,7 +21,7 @@ from ..._core.backend import GUARD_UNSUPPORTED_REASON, BackendFactory, Feature
 from ..._core.errors import LockError, ServerUnreachable
 from ..urls import redact_redis_url
 from .backend import RedisBackend
-from .compat import check_cluster_support, check_internals
+from .compat import check_cluster_support, check_redis_py_internals
 from .connection.cluster import ClusterRouter
 from .connection.protocol import translate_error
 from .connection.router import ConnectionRouter, PrimaryRouter
@@ -254,7 +254,7 @@ def create_server_client(url: str) -> Redis:
             from redis-py is not included, because it could contain part of the password.
         RuntimeError: The installed redis-py is not supported.
     """
-    check_internals()
+    check_redis_py_internals()
     _validate_scheme(url)
     try:
         _validate_url_parts(url)
@@ -332,7 +332,7 @@ def validate_client(redis: object) -> Redis | RedisCluster:
         check_cluster_support()
         max_connections = redis.get_connection_kwargs().get("max_connections")
     else:
-        check_internals()
+        check_redis_py_internals()
         max_connections = redis.connection_pool.max_connections
     if max_connections is not None and max_connections < 2:
         raise ValueError(

@@ -112,7 +112,7 @@ def merge_snapshots(
         foreign_type=foreign_types[0] if len(foreign_types) >= majority else None,
         votes=votes,
         undecided=NoMajorityError(
-            "undecided", {node: describe_vote(vote) for node, vote in votes.items()}
+            "undecided", {node: describe_node_status(vote) for node, vote in votes.items()}
         )
         if max_votes < majority <= max_votes + failed_count
         else None,
@@ -145,7 +145,7 @@ def _ttl_sort_key(record: HolderRecord) -> float:
     return math.inf if record.ttl_left is None else record.ttl_left
 
 
-def describe_vote(vote: LockSnapshot | Exception) -> str:
+def describe_node_status(vote: LockSnapshot | Exception) -> str:
     """Return a node's status for an error message."""
     if isinstance(vote, Exception):
         return str(vote)
@@ -230,14 +230,14 @@ class _NameScan:
                 async with asyncio.timeout(self.timeout):
                     await server.client.initialize()
             except Exception as error:
-                return {server.label: _describe_scan_error(error)}
+                return {server.label: _describe_or_raise_scan_error(error)}
             nodes = {primary.name: primary for primary in server.client.get_primaries()}
         errors = dict.fromkeys(nodes, "")
         for label, node in nodes.items():
             try:
                 await self._scan_node(node)
             except Exception as error:
-                errors[label] = _describe_scan_error(error)
+                errors[label] = _describe_or_raise_scan_error(error)
         return errors
 
     async def _scan_node(self, node: Any) -> None:
@@ -254,7 +254,7 @@ class _NameScan:
                 return
 
 
-def _describe_scan_error(error: Exception) -> str:
+def _describe_or_raise_scan_error(error: Exception) -> str:
     """Return the message of `error` if it is transient. Otherwise, raise it as a `LockError`."""
     translated = translate_error(error, "a lock")
     if isinstance(translated, TransientError):

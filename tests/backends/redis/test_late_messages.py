@@ -110,7 +110,7 @@ async def test_hand_off_to_an_abandoned_waiter_is_released(
     async with queued_waiter(harness, ttl=30.0) as (waiting, token):
         backend = get_backend(harness.locks)
         abandoned = Acquisition("name", f"{token.rpartition(':')[0]}:999", was_sent=True)
-        backend._context.get_state(abandoned).pending_connection_ids.extend(asked)
+        backend._context.get_or_create_state(abandoned).pending_connection_ids.extend(asked)
         with pytest.raises(TransientError):
             await backend.release(abandoned, timeout=0.0)
         await harness.locks.lock("name").inspect()  # Ordered after the release, which did arrive.

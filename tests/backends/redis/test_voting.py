@@ -167,7 +167,7 @@ def test_round_ends(ends: str) -> None:
         began_at = loop.time()
         for node, (seconds, is_yes) in enumerate(scenario.votes):
             if is_yes is FAILS:
-                loop.call_later(seconds, round_.fail, node, REFUSED)
+                loop.call_later(seconds, round_.record_failure, node, REFUSED)
             else:
                 vote = partial(round_.vote, node, f"of {node}", is_yes=is_yes)
                 loop.call_later(seconds, vote)

@@ -24,7 +24,7 @@ from .protocol import (
 from .router import PrimaryRouter
 
 
-class ClusterNodeSource:
+class ClusterConnectionSource:
     """Adapts a redis-py `ClusterNode` to the `ConnectionSource` interface."""
 
     def __init__(self, node: ClusterNode) -> None:
@@ -86,7 +86,7 @@ class ClusterRouter:
             is_denied = error is not None and not isinstance(error, TransientError)
             if error is not None and (is_denied or self._find_node(key) is None):
                 raise error
-        node = self._require_node(key)
+        node = self._get_node_or_raise(key)
         try:
             return await self._get_primary_router(node).ensure_multiplexer(
                 key, deadline - loop.time()
@@ -99,10 +99,10 @@ class ClusterRouter:
         node = self._find_node(key)
         return "" if node is None else node.name
 
-    async def get_source(self, key: str) -> ConnectionSource:
+    async def get_connection_source(self, key: str) -> ConnectionSource:
         self._mark_node_failed(self.get_node_name(key))
         await self._refresh_slots(self._request_timeout)
-        return ClusterNodeSource(self._require_node(key))
+        return ClusterConnectionSource(self._get_node_or_raise(key))
 
     async def get_redirect_source(self, error: AskError) -> ConnectionSource:
         manager = self._cluster.nodes_manager
@@ -114,9 +114,9 @@ class ClusterRouter:
             raise TransientError(
                 f"the cluster redirected to the unknown node {error.host}:{error.port}"
             )
-        return ClusterNodeSource(node)
+        return ClusterConnectionSource(node)
 
-    def invalidate(self, key: str) -> None:
+    def report_node_failure(self, key: str) -> None:
         # Refresh the slot map now instead of waiting for a redirect. A primary that is cut off from
         # the rest of the cluster keeps its client connections open, but never learns that it was
         # replaced and so never redirects them.
@@ -131,7 +131,7 @@ class ClusterRouter:
         primaries = self._cluster.get_primaries()
         if not primaries:
             raise TransientError("no cluster node is known yet")
-        return ClusterNodeSource(self._cluster.get_random_primary_node())
+        return ClusterConnectionSource(self._cluster.get_random_primary_node())
 
     async def aclose(self) -> None:
         self._is_closed = True
@@ -145,7 +145,7 @@ class ClusterRouter:
         except RedisClusterException:
             return None
 
-    def _require_node(self, key: str) -> ClusterNode:
+    def _get_node_or_raise(self, key: str) -> ClusterNode:
         node = self._find_node(key)
         if node is None:
             self._needs_refresh = True
@@ -158,7 +158,7 @@ class ClusterRouter:
         if node.name not in self._primaries:
             on_lost = functools.partial(self._on_connection_lost, node.name)
             self._primaries[node.name] = PrimaryRouter(
-                ClusterNodeSource(node), on_lost, self._request_timeout
+                ClusterConnectionSource(node), on_lost, self._request_timeout
             )
         return self._primaries[node.name]
 
@@ -202,12 +202,12 @@ class ClusterRouter:
                 )
         except Exception as error:  # A user's credential provider can raise any exception.
             self._last_error = error
-            return _unwrap_error(error)
+            return _translate_slot_refresh_error(error)
         self._needs_refresh, self._last_error = False, None
         return None
 
 
-def _unwrap_error(error: Exception) -> Exception:
+def _translate_slot_refresh_error(error: Exception) -> Exception:
     """Return the authentication or permission error that caused `error`, if there is one.
 
     Otherwise, return a `TransientError` that wraps `error`.

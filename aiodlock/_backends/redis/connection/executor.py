@@ -152,7 +152,7 @@ class ScriptExecutor:
             multiplexer = await self._ensure_multiplexer(call, deadline)
             multiplexer.permissions_verified = True
         reply = (
-            await self._bypass_multiplexer(call, multiplexer, deadline)
+            await self._try_separate_connection(call, multiplexer, deadline)
             if multiplexer.is_suspect
             else None
         )
@@ -170,7 +170,7 @@ class ScriptExecutor:
         except CLIENT_ERRORS as error:
             raise translate_error(error, call.name) from error
 
-    async def _bypass_multiplexer(
+    async def _try_separate_connection(
         self, call: ScriptCall, multiplexer: Multiplexer, deadline: float
     ) -> Any:
         """Try `call` on a separate connection, using at most half of the remaining time.
@@ -182,7 +182,7 @@ class ScriptExecutor:
         if not call.can_hedge or self._borrower_count >= _MAX_BORROWERS:
             return None
         halfway = (self._loop.time() + deadline) / 2
-        reply = await self._execute_on_borrowed(
+        reply = await self._execute_on_borrowed_connection(
             call, halfway, should_skip=lambda: not multiplexer.is_suspect
         )
         is_reply = not isinstance(reply, Exception) or isinstance(reply, ResponseError)
@@ -203,7 +203,7 @@ class ScriptExecutor:
             )
             self._probe_errors[node] = TransientError("request timed out")
             probe = self._background.start(
-                self._run_probe(probe_call, node), "checking permissions"
+                self._run_permission_probe(probe_call, node), "checking permissions"
             )
             self._probes[node] = probe
             probe.add_done_callback(lambda _: self._probes.pop(node, None))
@@ -219,7 +219,7 @@ class ScriptExecutor:
             raise error
         self._verified_nodes.add(node)
 
-    async def _run_probe(self, probe_call: ScriptCall, node: str) -> Exception | None:
+    async def _run_permission_probe(self, probe_call: ScriptCall, node: str) -> Exception | None:
         """Run the permission check. Return any error, so that every waiting caller can raise it."""
         try:
             (publish_error,) = await self.execute(
@@ -242,17 +242,17 @@ class ScriptExecutor:
 
     async def _run_hedged_request(self, call: ScriptCall) -> None:
         """Send `call` again on a separate connection, unless the original gets its reply first."""
-        reply = await self._execute_on_borrowed(
+        reply = await self._execute_on_borrowed_connection(
             call, call.deadline, should_skip=lambda: not call.is_awaited
         )
         if isinstance(reply, Exception):
             return
-        if call.is_conclusive(reply):
+        if call.is_hedged_reply_final(reply):
             call.resolve(reply)
         else:
             call.fallback = reply
 
-    async def _execute_on_borrowed(
+    async def _execute_on_borrowed_connection(
         self,
         call: ScriptCall,
         deadline: float,
@@ -271,7 +271,7 @@ class ScriptExecutor:
                 source = await (
                     router.get_redirect_source(redirect)
                     if redirect
-                    else router.get_source(call.key)
+                    else router.get_connection_source(call.key)
                 )
             async with asyncio.timeout_at(deadline), self._borrow_mutex:
                 if should_skip():
@@ -299,7 +299,9 @@ class ScriptExecutor:
         version of the call if there is one. Raise any other error as an aiodlock exception.
         """
         if isinstance(reply, AskError):
-            redirected_reply = await self._execute_on_borrowed(call, deadline, redirect=reply)
+            redirected_reply = await self._execute_on_borrowed_connection(
+                call, deadline, redirect=reply
+            )
             if not isinstance(redirected_reply, Exception):
                 return redirected_reply
             reply = redirected_reply
@@ -311,7 +313,7 @@ class ScriptExecutor:
         if isinstance(reply, TransientError):
             raise reply
         if isinstance(reply, ClusterDownError):
-            self._router.invalidate(call.key)
+            self._router.report_node_failure(call.key)
         raise translate_error(reply, call.name) from reply
 
 

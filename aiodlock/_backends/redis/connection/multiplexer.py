@@ -77,7 +77,7 @@ class Multiplexer(asyncio.Protocol):
         self.close_task: asyncio.Task[None] | None = None
         self._is_write_paused = False
         # Look up this undocumented class here instead of importing it. If redis-py removes the
-        # class, `check_internals` can then report a clear error instead of an ImportError.
+        # class, `check_redis_py_internals` can then report a clear error instead of an ImportError.
         parser = redis_connection.BaseParser  # type: ignore[attr-defined]
         self._reader = hiredis.Reader(replyError=parser.parse_error, notEnoughData=_NOT_ENOUGH_DATA)
         self._transport = get_raw_transport(borrowed.connection) or StreamTransport(

@@ -304,7 +304,7 @@ class ScriptCall:
         """
         return None
 
-    def is_conclusive(self, reply: Any) -> bool:
+    def is_hedged_reply_final(self, reply: Any) -> bool:
         """Return whether the reply to a duplicate request can be used as the call's result.
 
         A duplicate is sent on a second connection when the original request is slow. If this method

@@ -159,7 +159,7 @@ class Subscriber:
             self.is_subscribed = self.is_current = False
             # Stop waiting for any PING reply. Otherwise, that PING would time out later and close
             # the next connection.
-            self._resolve_pong()
+            self._stop_waiting_for_pong()
             if self._borrowed is not None:
                 borrowed, self._borrowed = self._borrowed, None
                 await borrowed.release()
@@ -171,9 +171,9 @@ class Subscriber:
         if is_message and decode_text(reply[1]) == self._channel:
             self._on_message(decode_text(reply[2][:_MAX_MESSAGE_BYTES]))
         else:
-            self._resolve_pong()
+            self._stop_waiting_for_pong()
 
-    def _resolve_pong(self) -> None:
+    def _stop_waiting_for_pong(self) -> None:
         pong = self._pong
         # Check that the event loop is still open, because this method also runs when the task is
         # garbage-collected after the loop has closed.

@@ -40,7 +40,7 @@ class ConnectionRouter(Protocol):
     def get_node_name(self, key: str) -> str:
         """Return the name of the last known primary for `key`."""
 
-    async def get_source(self, key: str) -> ConnectionSource:
+    async def get_connection_source(self, key: str) -> ConnectionSource:
         """Return a source of additional connections to the server that has `key`.
 
         This is used when the shared connection to that server is unresponsive.
@@ -49,7 +49,7 @@ class ConnectionRouter(Protocol):
     async def get_redirect_source(self, error: AskError) -> ConnectionSource:
         """Return a source of connections to the target node of a MOVED or ASK redirect."""
 
-    def invalidate(self, key: str) -> None:
+    def report_node_failure(self, key: str) -> None:
         """Look for a new primary for `key`, because the current one reported CLUSTERDOWN."""
 
     async def verify_primary(self, borrowed: BorrowedConnection) -> None:
@@ -113,7 +113,7 @@ class PrimaryRouter:
     def get_node_name(self, key: str) -> str:
         return ""
 
-    async def get_source(self, key: str) -> ConnectionSource:
+    async def get_connection_source(self, key: str) -> ConnectionSource:
         return self._source
 
     async def get_redirect_source(self, error: AskError) -> ConnectionSource:
@@ -121,7 +121,7 @@ class PrimaryRouter:
             "this server is a Redis Cluster node; pass a RedisCluster client to LockClient"
         ) from error
 
-    def invalidate(self, key: str) -> None:
+    def report_node_failure(self, key: str) -> None:
         """Do nothing: there is no other server to route to."""
 
     async def verify_primary(self, borrowed: BorrowedConnection) -> None:

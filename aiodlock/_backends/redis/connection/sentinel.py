@@ -56,7 +56,7 @@ class _SentinelReport(NamedTuple):
     requested_at: float
 
 
-class _RecordedSentinel(NamedTuple):
+class _SentinelStub(NamedTuple):
     """A substitute for a Sentinel client. It returns a saved reply instead of sending a query."""
 
     masters: dict[str, Any]
@@ -66,7 +66,7 @@ class _RecordedSentinel(NamedTuple):
 
 
 @asynccontextmanager
-async def _timeout_while_running(seconds: float) -> AsyncIterator[None]:
+async def _timeout_excluding_loop_stalls(seconds: float) -> AsyncIterator[None]:
     """Time out after `seconds`, not counting time during which the event loop was blocked.
 
     With an ordinary timeout, a blocked event loop would look like an outage of all Sentinels. The
@@ -110,7 +110,7 @@ class SentinelMonitor:
         self._errors: dict[Redis, str] = {}
         self._has_warned = False
 
-    def covers(self, instant: float) -> bool:
+    def is_fresh_at(self, instant: float) -> bool:
         """Return whether the Sentinels' last answer is still recent enough at time `instant`."""
         return instant - self._checked_at < _MAX_CHECK_AGE_S
 
@@ -118,32 +118,34 @@ class SentinelMonitor:
         """Return whether `connection` leads to the last known primary."""
         return (connection.host, connection.port) == self.address
 
-    def invalidate(self) -> None:
-        """Make the next call to `resolve` query the Sentinels."""
+    def mark_stale(self) -> None:
+        """Make the next call to `resolve_primary` query the Sentinels."""
         self._checked_at = -math.inf
 
-    def start_check(self) -> asyncio.Task[None]:
+    def start_primary_check(self) -> asyncio.Task[None]:
         """Start querying the Sentinels, unless that is already in progress, and return the task.
 
         The task never raises an exception.
         """
         if self._check_task is None or self._check_task.done():
-            self._check_task = self.loop.create_task(self._check(), name="aiodlock sentinel check")
+            self._check_task = self.loop.create_task(
+                self._check_primary(), name="aiodlock sentinel check"
+            )
         return self._check_task
 
-    async def resolve(self) -> HostPort:
+    async def resolve_primary(self) -> HostPort:
         """Return the primary's address, querying the Sentinels if the last check is too old.
 
         Raises:
             MasterNotFoundError: No Sentinel has reported a primary yet.
         """
         called_at = clock.now()
-        if self.address is None or not self.covers(called_at):
-            await asyncio.wait((self.start_check(),))
+        if self.address is None or not self.is_fresh_at(called_at):
+            await asyncio.wait((self.start_primary_check(),))
         # The query that this call waited for had started too long ago to be trusted, so start
         # another.
-        if not self.covers(called_at):
-            await asyncio.wait((self.start_check(),))
+        if not self.is_fresh_at(called_at):
+            await asyncio.wait((self.start_primary_check(),))
         if self.address is None:
             raise MasterNotFoundError(
                 f"no Sentinel reported a primary for {self._service!r}: {self._describe_errors()}"
@@ -152,7 +154,7 @@ class SentinelMonitor:
 
     async def verify_primary(self, connection: Connection) -> None:
         """Raise redis-py's `ConnectionError` if `connection` no longer leads to the primary."""
-        await self.resolve()
+        await self.resolve_primary()
         if not self.is_primary(connection):
             raise RedisConnectionError(_PRIMARY_REPLACED_MESSAGE)
 
@@ -160,15 +162,15 @@ class SentinelMonitor:
         """Cancel the running check and queries."""
         await cancel_and_wait(self._check_task, *self._queries.values())
 
-    async def _check(self) -> None:
+    async def _check_primary(self) -> None:
         started_at = clock.now()
         # Wait longer if no primary is known yet, because there is no earlier address to fall back
         # on.
         timeout = _CHECK_TIMEOUT_S + (0 if self.address else _QUERY_TIMEOUT_S)
         with suppress(TimeoutError):
-            async with _timeout_while_running(timeout):
+            async with _timeout_excluding_loop_stalls(timeout):
                 await self._query_majority(started_at)
-        self._discard_reports(started_at)
+        self._discard_stale_reports(started_at)
         self._checked_at = started_at
         self._warn_if_unreachable()
 
@@ -178,11 +180,11 @@ class SentinelMonitor:
         while True:
             unqueried = [sentinel for sentinel in unqueried if not self._start_query(sentinel)]
             running = [query for query in self._queries.values() if not query.done()]
-            if not running or self._has_majority(since=started_at):
+            if not running or self._has_majority_reported(since=started_at):
                 return
             await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
 
-    def _has_majority(self, *, since: float) -> bool:
+    def _has_majority_reported(self, *, since: float) -> bool:
         count = sum(report.requested_at >= since for report in self._reports.values())
         return count > len(self._manager.sentinels) // 2
 
@@ -191,13 +193,13 @@ class SentinelMonitor:
         if sentinel in self._queries and not self._queries[sentinel].done():
             return False
         self._queries[sentinel] = self.loop.create_task(
-            self._query(sentinel), name="aiodlock sentinel query"
+            self._query_sentinel(sentinel), name="aiodlock sentinel query"
         )
         return True
 
-    async def _query(self, sentinel: Redis) -> None:
+    async def _query_sentinel(self, sentinel: Redis) -> None:
         try:
-            async with _timeout_while_running(_QUERY_TIMEOUT_S):
+            async with _timeout_excluding_loop_stalls(_QUERY_TIMEOUT_S):
                 self._reports[sentinel] = await self._fetch_report(sentinel)
         except Exception as error:  # A user's credential provider can raise any exception.
             self._errors[sentinel] = describe_error(error)
@@ -225,7 +227,7 @@ class SentinelMonitor:
         # `min_other_sentinels` and `force_master_ip` options working, as well as subclasses that
         # translate addresses.
         manager: Any = copy.copy(self._manager)
-        manager.sentinels = [_RecordedSentinel({self._service: state})]
+        manager.sentinels = [_SentinelStub({self._service: state})]
         host, port = await manager.discover_master(self._service)
         return _SentinelReport((host, port), int(state["config-epoch"]), requested_at)
 
@@ -242,13 +244,13 @@ class SentinelMonitor:
                 votes, key=lambda vote: (vote[0], votes[vote], vote[1] == self.address)
             )
 
-    def _discard_reports(self, started_at: float) -> None:
+    def _discard_stale_reports(self, started_at: float) -> None:
         """Discard old answers, and those of failed Sentinels if a majority has just responded.
 
         Configuration epochs start again from zero when a service is set up anew. An old answer with
         a high epoch would otherwise outweigh the new answers forever.
         """
-        has_majority = self._has_majority(since=started_at)
+        has_majority = self._has_majority_reported(since=started_at)
         self._reports = {
             sentinel: report
             for sentinel, report in self._reports.items()
@@ -272,7 +274,7 @@ class SentinelMonitor:
         return "; ".join(sorted(set(self._errors.values()))) or "timed out"
 
 
-class SentinelSource:
+class SentinelConnectionSource:
     """Provides connections to the current primary, taken from a redis-py Sentinel pool."""
 
     def __init__(self, pool: SentinelConnectionPool, monitor: SentinelMonitor) -> None:
@@ -283,7 +285,7 @@ class SentinelSource:
         return cast(Connection, self._pool.get_available_connection())
 
     async def ensure_connection(self, connection: Any) -> None:
-        address = await self._monitor.resolve()
+        address = await self._monitor.resolve_primary()
         # If the primary has changed, close the pool's idle connections, as redis-py itself would.
         if self._pool.master_address != address:
             self._pool.master_address = address
@@ -318,34 +320,34 @@ class SentinelMultiplexer(Multiplexer):
         # Replies that are held back until the primary is confirmed, as (arrival time, replies)
         # pairs.
         self._withheld: deque[tuple[float, list[Any]]] = deque()
-        self._poll_timer = self._loop.call_soon(self._poll)
+        self._poll_timer = self._loop.call_soon(self._poll_sentinels)
 
     def abort(self, cause: Exception | str) -> None:
         self._poll_timer.cancel()
         super().abort(cause)
 
-    def _poll(self) -> None:
-        self._monitor.start_check().add_done_callback(self._on_checked)
+    def _poll_sentinels(self) -> None:
+        self._monitor.start_primary_check().add_done_callback(self._on_sentinel_check_done)
 
-    def _on_checked(self, _: object) -> None:
+    def _on_sentinel_check_done(self, _: object) -> None:
         if self.close_task is not None:
             return
-        delay = _POLL_INTERVAL_S if self._monitor.covers(clock.now()) else 0
-        self._poll_timer = self._loop.call_later(delay, self._poll)
+        delay = _POLL_INTERVAL_S if self._monitor.is_fresh_at(clock.now()) else 0
+        self._poll_timer = self._loop.call_later(delay, self._poll_sentinels)
         try:
-            self._deliver()
+            self._deliver_withheld_replies()
         except Exception as error:
             self.abort(error)
 
     def _on_replies(self, replies: Iterable[Any]) -> None:
         self._withheld.append((clock.now(), list(replies)))
-        self._deliver()
+        self._deliver_withheld_replies()
 
-    def _deliver(self) -> None:
+    def _deliver_withheld_replies(self) -> None:
         if not self._monitor.is_primary(self._borrowed.connection):
             self.abort(_PRIMARY_REPLACED_MESSAGE)
             return
-        while self._withheld and self._monitor.covers(self._withheld[0][0]):
+        while self._withheld and self._monitor.is_fresh_at(self._withheld[0][0]):
             super()._on_replies(self._withheld.popleft()[1])
 
     def _check_timeouts(self, now: float) -> None:
@@ -364,7 +366,7 @@ class SentinelRouter(PrimaryRouter):
         self, pool: SentinelConnectionPool, on_lost: Callable[[], None], request_timeout: float
     ) -> None:
         self._monitor = SentinelMonitor(pool.sentinel_manager, pool.service_name)
-        super().__init__(SentinelSource(pool, self._monitor), on_lost, request_timeout)
+        super().__init__(SentinelConnectionSource(pool, self._monitor), on_lost, request_timeout)
 
     async def verify_primary(self, borrowed: BorrowedConnection) -> None:
         await self._monitor.verify_primary(borrowed.connection)
@@ -378,7 +380,7 @@ class SentinelRouter(PrimaryRouter):
     async def _borrow_connection(self) -> BorrowedConnection:
         # Ask the Sentinels now. They are not polled while the client is disconnected, and a lost
         # connection often means that there was a failover.
-        self._monitor.start_check()
+        self._monitor.start_primary_check()
         return await super()._borrow_connection()
 
     def _create_multiplexer(self, borrowed: BorrowedConnection) -> Multiplexer:
@@ -412,15 +414,15 @@ async def borrow_primary_connection(client: Redis) -> AsyncIterator[Connection]:
         monitor = _monitors[pool] = SentinelMonitor(pool.sentinel_manager, pool.service_name)
     # Look up the primary before taking a connection from the pool, so that no connection is tied up
     # while waiting for the Sentinels.
-    await monitor.resolve()
-    source = SentinelSource(pool, monitor)
+    await monitor.resolve_primary()
+    source = SentinelConnectionSource(pool, monitor)
     connection = source.get_available_connection()
     try:
         await source.ensure_connection(connection)
         yield connection
         await monitor.verify_primary(connection)
     except RedisConnectionError:
-        monitor.invalidate()
+        monitor.mark_stale()
         raise
     finally:
         await source.release(connection)

@@ -12,8 +12,9 @@ and writes it to a majority of the nodes in a second round. The next holder's ma
 least one of those nodes, so the next holder gets a larger token.
 
 If the client extends a lease and a majority of the nodes still have it, the client restores the
-lease on the nodes that lost it (see `_repair_nodes`). The client never does this before a majority
-has confirmed the lease, because another client may have acquired the lock in the meantime.
+lease on the nodes that lost it (see `_restore_lease_on_nodes`). The client never does this before
+a majority has confirmed the lease, because another client may have acquired the lock in the
+meantime.
 
 A slow or unresponsive node is sent only one request at a time, and does not delay the requests to
 the other nodes (see `QuorumNode`).
@@ -53,15 +54,15 @@ from ..commands import (
     ConfirmCall,
     ReleaseCall,
     SharedConfirmCall,
+    get_release_call_factory,
     noop,
-    select_release_call,
 )
 from ..connection.protocol import copy_error, decode_optional_text
 from ..connection.router import ConnectionRouter
-from ..inspection import InspectCall, RedisServer, describe_vote, merge_snapshots, scan_names
+from ..inspection import InspectCall, RedisServer, describe_node_status, merge_snapshots, scan_names
 from ..keys import build_channel, build_keys
 from .contender import QuorumContender
-from .node import QuorumNode, is_server_error
+from .node import QuorumNode, is_caused_by_error_reply
 from .voting import VotingRound
 
 _T = TypeVar("_T")
@@ -152,7 +153,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             if index in selected:
                 self._acquire_on_node(contender, index, ttl_ms, timeout, first_round)
             else:
-                first_round.fail(index, node.skip_reason)
+                first_round.record_failure(index, node.skip_reason)
         outcome = await first_round.wait()
         sent_count = sum(node_state.acquisition.was_sent for node_state in contender.node_states)
         # If the request was sent to fewer than a majority of the nodes, the lock cannot have been
@@ -165,7 +166,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 f"{self._duplicate_node_message}; list each server only once in LockClient.quorum()"
             )
         if outcome == "no":
-            return _select_refusal(first_round.get_replies(is_yes=False).values())
+            return _pick_most_common_refusal(first_round.get_replies(is_yes=False).values())
         if outcome != "yes":
             raise self._make_round_error(first_round, _describe_acquire_reply)
         grants = [
@@ -178,7 +179,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             return Granted(acquisition.token, None, deadline)
         contender.fencing_token = max(grant.fencing_token or 0 for grant in grants)
         remaining = min(sent_at + timeout, deadline) - clock.now()
-        confirmed = await self._confirm(
+        confirmed = await self._confirm_lease(
             contender, ttl_ms, timeout=max(remaining, _MIN_CONFIRM_TIMEOUT_S)
         )
         if isinstance(confirmed, NotOwned):
@@ -206,11 +207,11 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         if self._duplicate_node_message:
             return TransientError(self._duplicate_node_message)
         try:
-            result = await self._confirm(contender, ttl_ms, timeout=timeout, repair=True)
+            result = await self._confirm_lease(contender, ttl_ms, timeout=timeout, repair=True)
         except (LockError, TransientError) as error:
             return error
         if not isinstance(result, NotOwned) and not contender.is_released:
-            self._repair_nodes(contender, ttl_ms, timeout)
+            self._restore_lease_on_nodes(contender, ttl_ms, timeout)
         return result
 
     async def release(
@@ -252,17 +253,17 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         for the full request timeout.
         """
         was_released, contender.is_released = contender.is_released, True
-        make_call = select_release_call(
+        make_call = get_release_call_factory(
             is_shared=contender.is_shared, cooldown_until=cooldown_until
         )
         round_: VotingRound[Released] = VotingRound(len(self._nodes), timeout)
         for index, node_state in enumerate(contender.node_states):
-            node_state.abandon()
+            node_state.cancel_acquire()
             # Also send a release to a node that has an unanswered acquire request. That request may
             # still arrive, and the release leaves a marker (a tombstone) that rejects it.
             if (
                 node_state.needs_release
-                or self._context.get_state(node_state.acquisition).pending_connection_ids
+                or self._context.get_or_create_state(node_state.acquisition).pending_connection_ids
             ):
                 call = make_call(node_state.acquisition, self._context)
                 call.can_hedge = False
@@ -297,7 +298,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         contender = acquisition.get_backend_state()
         for node_state in contender.node_states:
             node_state.acquisition.is_downgraded = True
-        result = await _retry_round(partial(self._confirm, contender, 0), timeout)
+        result = await _retry_round(partial(self._confirm_lease, contender, 0), timeout)
         return result if isinstance(result, NotOwned) else None
 
     async def inspect(
@@ -329,10 +330,10 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             if index in selected:
                 node.request(call, timeout, partial(_on_inspect_reply, index, call, round_))
             else:
-                round_.fail(index, node.skip_reason)
+                round_.record_failure(index, node.skip_reason)
         await round_.wait()
         if not round_.tally.has_majority_replied:
-            raise self._make_round_error(round_, describe_vote)
+            raise self._make_round_error(round_, describe_node_status)
         votes = {
             node.label: round_.replies.get(index)
             or round_.errors.get(index, TransientError("request timed out"))
@@ -385,7 +386,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         call = AcquireCall(node_state.acquisition, self._context, ttl_ms, 0)
         call.can_hedge = False
         on_reply = partial(self._on_acquire_reply, contender, index, call, round_)
-        node_state.track_acquire(call, self._nodes[index].request(call, timeout, on_reply))
+        node_state.record_acquire_request(call, self._nodes[index].request(call, timeout, on_reply))
 
     def _on_acquire_reply(
         self,
@@ -405,7 +406,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             result = call.parse_reply(reply)
             node_state.needs_release = isinstance(result, Granted)
             if round_ is None or node_state.missed_confirm:
-                self._confirm_late(contender, index)
+                self._send_fencing_token_to_late_node(contender, index)
             if round_ is None:
                 return
             # The client sends this owner token to each node only once. If a server replies that the
@@ -421,12 +422,12 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             return
         if isinstance(reply, list):
             reply = TransientError("the request was abandoned")
-        if is_server_error(reply) or not call.sent_at:
+        if is_caused_by_error_reply(reply) or not call.sent_at:
             node_state.needs_release = False
         if round_ is not None:
-            round_.fail(index, reply)
+            round_.record_failure(index, reply)
 
-    async def _confirm(
+    async def _confirm_lease(
         self, contender: QuorumContender, ttl_ms: int, *, timeout: float, repair: bool = False
     ) -> float | NotOwned:
         """Extend the lease and store its fencing token on a majority. Return the new deadline.
@@ -442,14 +443,16 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             if not node_state.needs_release:
                 round_.vote(index, None, is_yes=False)
             elif index not in selected:
-                round_.fail(index, node.skip_reason)
-            elif node_state.is_unsent:
+                round_.record_failure(index, node.skip_reason)
+            elif node_state.is_acquire_unsent:
                 node_state.missed_confirm = True
-                round_.fail(index, TransientError("not connected yet"))
+                round_.record_failure(index, TransientError("not connected yet"))
             else:
                 call = _build_confirm_call(contender, node_state.acquisition, ttl_ms)
                 repair_nodes = (
-                    partial(self._repair_nodes, contender, ttl_ms, timeout) if repair else None
+                    partial(self._restore_lease_on_nodes, contender, ttl_ms, timeout)
+                    if repair
+                    else None
                 )
                 node.request(
                     call,
@@ -477,17 +480,17 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         if isinstance(reply, WrongLockTypeError):
             reply = [0, NOT_A_LOCK]
         if not isinstance(reply, list):
-            round_.fail(index, reply)
+            round_.record_failure(index, reply)
         elif reply[0] == 1:
             round_.vote(index, reply[1], is_yes=True)
         else:
-            contender.node_states[index].mark_absent()
+            contender.node_states[index].mark_lease_missing()
             current_value = None if contender.is_shared else decode_optional_text(reply[1])
             round_.vote(index, current_value, is_yes=False)
             if repair_nodes is not None and round_.has_majority and not contender.is_released:
                 repair_nodes()
 
-    def _confirm_late(self, contender: QuorumContender, index: int) -> None:
+    def _send_fencing_token_to_late_node(self, contender: QuorumContender, index: int) -> None:
         """Send the quorum's fencing token to a node that granted the lock after the vote.
 
         Until then, the node has a fencing token that it generated itself. The node counts toward
@@ -498,7 +501,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             call = _build_confirm_call(contender, node_state.acquisition, ttl_ms=1)
             node.request(call, self._request_timeout, noop)
 
-    def _repair_nodes(self, contender: QuorumContender, ttl_ms: int, timeout: float) -> None:
+    def _restore_lease_on_nodes(
+        self, contender: QuorumContender, ttl_ms: int, timeout: float
+    ) -> None:
         for index, node_state in enumerate(contender.node_states):
             if not node_state.needs_release and not self._nodes[index].should_skip:
                 self._acquire_on_node(contender, index, ttl_ms, timeout, None)
@@ -514,7 +519,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         if isinstance(reply, WrongLockTypeError):
             reply = [0, NOT_A_LOCK]
         if not isinstance(reply, list):
-            round_.fail(index, reply)
+            round_.record_failure(index, reply)
             return
         released = call.parse_reply(reply)
         contender.node_states[index].needs_release = False
@@ -571,7 +576,7 @@ def _on_inspect_reply(
     if isinstance(reply, list):
         round_.vote(index, call.parse_reply(reply), is_yes=True)
     else:
-        round_.fail(index, reply)
+        round_.record_failure(index, reply)
 
 
 def _build_confirm_call(
@@ -589,7 +594,7 @@ def _parse_owner_token(value: str | None) -> str | None:
     return parsed.owner_token if parsed else value
 
 
-def _select_refusal(results: Iterable[Granted | Refused]) -> Refused:
+def _pick_most_common_refusal(results: Iterable[Granted | Refused]) -> Refused:
     """Return one of the refusals, choosing the holder that the most nodes reported."""
     refusals = [refusal for refusal in results if isinstance(refusal, Refused)]
     owner = _find_most_common(_parse_owner_token(refusal.value) for refusal in refusals)
@@ -605,17 +610,17 @@ def _find_most_common(values: Iterable[str | None]) -> str | None:
 # These functions describe a node's reply for use in error messages.
 
 
-def _describe_value(value: str | None) -> str:
+def _describe_lock_value(value: str | None) -> str:
     return "not held" if value is None else f"held by {tokens.describe_holder(value)}"
 
 
 def _describe_acquire_reply(result: Granted | Refused) -> str:
-    return "granted" if isinstance(result, Granted) else _describe_value(result.value)
+    return "granted" if isinstance(result, Granted) else _describe_lock_value(result.value)
 
 
 def _describe_confirm_reply(result: int | str | None) -> str:
-    return "held by this client" if isinstance(result, int) else _describe_value(result)
+    return "held by this client" if isinstance(result, int) else _describe_lock_value(result)
 
 
 def _describe_release_reply(result: Released) -> str:
-    return "released" if result.removed else _describe_value(result.value)
+    return "released" if result.removed else _describe_lock_value(result.value)

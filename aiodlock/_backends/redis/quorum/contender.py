@@ -26,7 +26,7 @@ class NodeState:
         self._acquire_future: asyncio.Future[Any] | None = None
         self._acquire_call: AcquireCall | None = None
 
-    def track_acquire(self, call: AcquireCall, future: asyncio.Future[Any]) -> None:
+    def record_acquire_request(self, call: AcquireCall, future: asyncio.Future[Any]) -> None:
         """Record that an acquire request has started."""
         self.needs_release = True
         self._acquire_call, self._acquire_future = call, future
@@ -37,24 +37,24 @@ class NodeState:
         return self._acquire_future is not None and not self._acquire_future.done()
 
     @property
-    def is_unsent(self) -> bool:
+    def is_acquire_unsent(self) -> bool:
         """Whether the acquire request is still waiting for a connection."""
         return (
             self.is_acquiring and self._acquire_call is not None and not self._acquire_call.sent_at
         )
 
-    def abandon(self) -> None:
+    def cancel_acquire(self) -> None:
         """Cancel the acquire request, so that it cannot be sent after the release.
 
         A request that was already sent may still reach the server. If the server answers it with a
         NOSCRIPT error, the request is not sent again.
         """
-        if self.is_unsent:
+        if self.is_acquire_unsent:
             self.needs_release = False
         if self._acquire_future is not None:
             self._acquire_future.cancel()
 
-    def mark_absent(self) -> None:
+    def mark_lease_missing(self) -> None:
         """Record that the node does not have the lease, unless an acquire request is pending."""
         self.needs_release = self.is_acquiring
 

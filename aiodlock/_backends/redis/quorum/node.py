@@ -165,7 +165,7 @@ class QuorumNode:
             self._last_reply_at = now
             self._failure_count, self._retry_at = 0, 0.0
             return
-        if is_server_error(reply):
+        if is_caused_by_error_reply(reply):
             self._last_reply_at = now
         elif reply.__cause__ is None and now - requested_at < _UNRESPONSIVE_AFTER_S:
             # The request had a very short timeout, so its failure does not show that the node is
@@ -181,6 +181,6 @@ class QuorumNode:
         self._last_error = reply
 
 
-def is_server_error(error: LockError | TransientError) -> bool:
+def is_caused_by_error_reply(error: LockError | TransientError) -> bool:
     """Return whether the server replied with an error, meaning that the request had no effect."""
     return isinstance(error.__cause__, ResponseError)

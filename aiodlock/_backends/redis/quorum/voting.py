@@ -106,15 +106,15 @@ class VotingRound(Generic[_T]):
         self.votes[node] = is_yes
         self.tally.yes += is_yes
         self.tally.no += not is_yes
-        self._check_votes()
+        self._finish_or_shorten_round()
 
-    def fail(self, node: int, error: Exception) -> None:
+    def record_failure(self, node: int, error: Exception) -> None:
         """Record that a node could not vote because of `error`."""
         if self._finished.done():
             return
         self.errors[node] = error
         self.tally.failed += 1
-        self._check_votes()
+        self._finish_or_shorten_round()
 
     @property
     def has_majority(self) -> bool:
@@ -133,7 +133,7 @@ class VotingRound(Generic[_T]):
         """Return the replies of the nodes whose vote equals `is_yes`."""
         return {node: self.replies[node] for node, vote in self.votes.items() if vote is is_yes}
 
-    def _check_votes(self) -> None:
+    def _finish_or_shorten_round(self) -> None:
         if self.tally.pending == 0 or (self.tally.is_decided and not self._wait_for_all):
             self._finish()
         elif self.tally.has_majority_replied and not self._is_deadline_shortened:
