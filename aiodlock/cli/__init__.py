@@ -30,7 +30,7 @@ _EXIT_BROKEN_PIPE = 141  # 128 + SIGPIPE
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the subcommand given by `argv` (default: `sys.argv[1:]`) and return its exit code."""
-    _open_missing_streams()
+    _replace_closed_std_streams()
     args, unknown = _build_parser().parse_known_args(argv)
     if unknown:  # Use the subcommand's parser, so that the error shows the subcommand's usage.
         args.parser.error(f"unrecognized arguments: {' '.join(unknown)}")
@@ -88,7 +88,7 @@ def _get_version() -> str:
         return "aiodlock (unknown version: the package is not installed)"
 
 
-def _open_missing_streams() -> None:
+def _replace_closed_std_streams() -> None:
     """Replace any standard stream that was closed at startup (`>&-`) with /dev/null."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:

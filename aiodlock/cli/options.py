@@ -137,7 +137,7 @@ def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379
     return urls
 
 
-def build_client(
+def create_client_from_args(
     args: argparse.Namespace, *, ttl: float = 30.0, wait_timeout: float | None = None
 ) -> LockClient:
     """Return a client for a single server, or a Redlock client if there are several URLs.
@@ -169,7 +169,9 @@ def build_client(
     return client
 
 
-async def detect_cluster(client: LockClient, *, prefix: str, ttl: float = 30.0) -> LockClient:
+async def switch_to_cluster_client(
+    client: LockClient, *, prefix: str, ttl: float = 30.0
+) -> LockClient:
     """Return a cluster client if the server is a Redis Cluster node. Otherwise, return `client`.
 
     Raises:
@@ -180,10 +182,12 @@ async def detect_cluster(client: LockClient, *, prefix: str, ttl: float = 30.0) 
         factory = await client._factory.detect_cluster(timeout=REQUEST_TIMEOUT_S)  # noqa: SLF001
     except RuntimeError as error:
         raise CommandError(str(error), ExitCode.SOFTWARE) from None
-    return client if factory is None else create_client(factory, prefix=prefix, ttl=ttl)
+    return (
+        client if factory is None else create_client_from_factory(factory, prefix=prefix, ttl=ttl)
+    )
 
 
-def create_client(
+def create_client_from_factory(
     factory: BackendFactory, *, prefix: str, ttl: float, request_timeout: float = REQUEST_TIMEOUT_S
 ) -> LockClient:
     """Return a lock client that creates its backends with `factory` and takes ownership of it."""
@@ -203,7 +207,7 @@ def redact_url(url: str) -> str:
         return UNREADABLE_URL
 
 
-def check_not_nested(name: str, holders: Iterable[str | None]) -> None:
+def check_not_held_by_parent_run(name: str, holders: Iterable[str | None]) -> None:
     """Check that the lock is not held by an `aiodlock run` command that started this process.
 
     The check compares holder IDs instead of lock names, because the enclosing command may hold a

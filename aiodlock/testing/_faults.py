@@ -48,16 +48,20 @@ async def lose_lease(locks: LockClient, name: str, *, wait_timeout: float = 2.0)
     deadline = clock.now() + validate_seconds("wait_timeout", wait_timeout, minimum=0)
     while not (
         controllers := [
-            controller for controller in _list_held_controllers(runtime) if controller.name == name
+            controller
+            for controller in _list_held_lease_controllers(runtime)
+            if controller.name == name
         ]
     ):
         if clock.now() >= deadline:
-            held_names = sorted(controller.name for controller in _list_held_controllers(runtime))
+            held_names = sorted(
+                controller.name for controller in _list_held_lease_controllers(runtime)
+            )
             raise TimeoutError(
                 f"Timed out waiting for the client to acquire {name!r}; it holds {held_names[:10]}"
             )
         await asyncio.sleep(_POLL_INTERVAL_S)
-    runtime.loop.call_soon(_cancel_scopes, controllers)
+    runtime.loop.call_soon(_cancel_lease_holders, controllers)
     await _revoke_leases(controllers, LostReason.DELETED, runtime.backend.force_release)
 
 
@@ -87,7 +91,7 @@ async def paused(locks: LockClient, *, cancel_after: float = 0.5) -> AsyncIterat
     """
     runtime = _get_or_create_runtime(locks)
     cancel_after = validate_seconds("cancel_after", cancel_after, minimum=0)
-    controllers, release = _list_held_controllers(runtime), runtime.backend.force_release
+    controllers, release = _list_held_lease_controllers(runtime), runtime.backend.force_release
     other_client = LockClient(
         _BorrowedFactory(locks._factory),
         prefix=locks._prefix,
@@ -104,7 +108,7 @@ async def paused(locks: LockClient, *, cancel_after: float = 0.5) -> AsyncIterat
             async with other_client:
                 yield other_client
         finally:
-            runtime.loop.call_later(cancel_after, _cancel_scopes, controllers)
+            runtime.loop.call_later(cancel_after, _cancel_lease_holders, controllers)
 
 
 @contextlib.asynccontextmanager
@@ -129,7 +133,7 @@ async def server_unreachable(locks: LockClient, seconds: float = 0.0) -> AsyncIt
         _get_or_create_runtime(locks),
         validate_seconds("seconds", seconds, minimum=0),
     )
-    controllers, release = _list_held_controllers(runtime), runtime.backend.force_release
+    controllers, release = _list_held_lease_controllers(runtime), runtime.backend.force_release
     with _simulate_outage(runtime, "outage simulated by server_unreachable()"):
         lost = [controller for controller in controllers if controller.remaining <= seconds]
         for controller in controllers:
@@ -140,7 +144,7 @@ async def server_unreachable(locks: LockClient, seconds: float = 0.0) -> AsyncIt
                 max(0, controller.remaining) + _POLL_INTERVAL_S,
                 controller.expire_if_overdue,
             )
-        runtime.loop.call_soon(_cancel_scopes, lost)
+        runtime.loop.call_soon(_cancel_lease_holders, lost)
         try:
             await _revoke_leases(lost, LostReason.UNREACHABLE, release, runtime._acquire_loops)
             yield
@@ -164,7 +168,7 @@ def _get_or_create_runtime(locks: object) -> ClientRuntime:
     return locks._get_or_create_runtime()
 
 
-def _list_held_controllers(runtime: ClientRuntime) -> list[LeaseController]:
+def _list_held_lease_controllers(runtime: ClientRuntime) -> list[LeaseController]:
     return [controller for controller in runtime._list_controllers() if controller.is_held]
 
 
@@ -207,7 +211,7 @@ async def _revoke_leases(
             raise cancelled
 
 
-def _cancel_scopes(controllers: Sequence[LeaseController]) -> None:
+def _cancel_lease_holders(controllers: Sequence[LeaseController]) -> None:
     for controller in controllers:
         controller.cancel_scopes()
 

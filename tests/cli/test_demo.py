@@ -23,7 +23,7 @@ from tests.support.internals import (
     NS_PER_S,
     Interval,
     build_result_row,
-    find_out_of_order,
+    find_fencing_token_violations,
     find_overlaps,
     is_expected_outcome,
 )
@@ -55,7 +55,7 @@ def test_find_out_of_order_reports_non_increasing_tokens(
 ) -> None:
     """A missing token counts as out of order, like a repeated one."""
     history = [make_interval(at, at + 0.5, token) for at, token in enumerate(tokens)]
-    assert len(find_out_of_order(history[::-1])) == wrong
+    assert len(find_fencing_token_violations(history[::-1])) == wrong
 
 
 NEVER_RELEASED_HISTORY = (make_interval(0, 0.5), make_interval(1, 1.5, killed=True))

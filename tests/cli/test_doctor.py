@@ -235,7 +235,7 @@ CASES: dict[str, tuple[FactsMutator, FactsMutator]] = {
     "not-a-lock": (with_orphaned_keys(wrong_type=["aiodlock:{a}"]), with_orphaned_keys()),
     "foreign-locks": (with_orphaned_keys(foreign=["aiodlock:{a}"]), with_orphaned_keys()),
     "abandoned-queues": (
-        with_orphaned_keys(dead_queues=["aiodlock:{a}:queue"]),
+        with_orphaned_keys(abandoned_queues=["aiodlock:{a}:queue"]),
         with_orphaned_keys(),
     ),
     "unrecognized-keys": (with_orphaned_keys(unrecognized=["aiodlock:a"]), with_orphaned_keys()),

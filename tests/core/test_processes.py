@@ -11,7 +11,7 @@ import pytest
 from redis.asyncio import Redis
 
 from aiodlock.testing import LockServer
-from tests.support.internals import Interval, find_out_of_order, find_overlaps
+from tests.support.internals import Interval, find_fencing_token_violations, find_overlaps
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
 from tests.support.processes.contenders import (
     KEY,
@@ -76,7 +76,7 @@ async def test_forty_tasks_in_four_processes_never_overlap_while_workers_are_kil
             f"{len(find_overlaps(history))} overlaps, {pool.losses} leases lost"
         )
     assert find_live_overlaps(history) == []
-    assert find_out_of_order(history) == []
+    assert find_fencing_token_violations(history) == []
     # Every task acquired the lock at least once, despite the kills.
     assert len({interval.worker for interval in history}) == WORKERS * TASKS
     # Killed workers leave only queue entries behind, which expire.

@@ -23,7 +23,7 @@ from aiodlock import (
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.holders import drive_until_acquired, has_queue_length, watchdog_task_names
-from tests.support.internals import find_out_of_order, find_overlaps
+from tests.support.internals import find_fencing_token_violations, find_overlaps
 from tests.support.polling import wait_for_cancellation, wait_until
 from tests.support.processes.contenders import ContenderPool, WorkerConfig
 from tests.support.proxy import ChaosProxy
@@ -466,7 +466,7 @@ async def test_multi_lock_stays_exclusive_while_processes_are_killed(
     with capsys.disabled():
         print(f"\nmulti-lock, 3 processes: {len(history)} grants, {kills} holders killed")
     assert all(any(interval.was_killed for interval in both) for both in find_overlaps(history))
-    assert find_out_of_order(history) == []
+    assert find_fencing_token_violations(history) == []
 
 
 async def test_deadlock_between_separate_locks_ends_at_the_first_timeout(

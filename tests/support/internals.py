@@ -92,7 +92,7 @@ from aiodlock.cli.demo.scenario import (
     NS_PER_S,
     Interval,
     build_result_row,
-    find_out_of_order,
+    find_fencing_token_violations,
     find_overlaps,
     is_expected_outcome,
 )

@@ -10,12 +10,12 @@ from typing import Final
 from aiodlock._core.backend import HolderRecord
 from aiodlock.cli.admin.formatting import (
     LockReport,
+    check_key_is_lock,
     format_holder,
     format_report,
     full_report_to_json,
     print_json,
     print_status,
-    require_lock_key,
     require_valid_name,
     summarize_report,
 )
@@ -63,10 +63,10 @@ def _run(args: argparse.Namespace) -> int:
     # Ctrl-C would not interrupt the confirmation prompt while an event loop is running. Therefore,
     # fetch the lock's state in one event loop, prompt, and then break the leases in a second loop.
     report = asyncio.run(_fetch_report(args))
-    require_lock_key(report)
+    check_key_is_lock(report)
     leases = _select_leases(report, args)
     if not leases:
-        return _report_no_match(report, args)
+        return _report_no_lease_to_break(report, args)
     if not _confirm(report, args):
         print_status(args, "aborted; no lease was broken")
         if args.json:
@@ -84,7 +84,7 @@ def _select_leases(report: LockReport, args: argparse.Namespace) -> tuple[Holder
     )
 
 
-def _report_no_match(report: LockReport, args: argparse.Namespace) -> int:
+def _report_no_lease_to_break(report: LockReport, args: argparse.Namespace) -> int:
     if args.json:
         _print_json_result([], report)
     name = format_name_for_display(args.name)

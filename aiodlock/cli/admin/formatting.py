@@ -52,7 +52,7 @@ class LockReport:
         return not (is_taken or snapshot.guard_pids) and self.longest_wait is None
 
     @property
-    def is_idle(self) -> bool:
+    def is_unused(self) -> bool:
         """Whether the lock is unused on every node, so that `ls` can omit it.
 
         A lock is in use if it has a holder or a waiter, if a PostgreSQL transaction guards it, or
@@ -143,7 +143,7 @@ def require_valid_name(name: str) -> None:
         raise CommandError(str(error), ExitCode.USAGE) from None
 
 
-def require_lock_key(report: LockReport) -> None:
+def check_key_is_lock(report: LockReport) -> None:
     """Check that the lock's key does not contain other data, such as a Redis hash.
 
     Raises:
@@ -164,7 +164,7 @@ def build_lock_row(report: LockReport) -> list[TableCell]:
     wait = report.longest_wait
     cells = (
         escape_control_chars(report.name),
-        describe_kind(report),
+        format_state_column(report),
         _format_holder_column(report),
         _format_ttl(first) if first else "-",
         str(report.snapshot.waiters),
@@ -174,7 +174,7 @@ def build_lock_row(report: LockReport) -> list[TableCell]:
     return [TableCell(cell) for cell in cells]
 
 
-def describe_kind(report: LockReport) -> str:
+def format_state_column(report: LockReport) -> str:
     """Return the text of the state column, including the holder count for a shared lock."""
     holder_count = report.snapshot.holder_count
     if report.kind == "readers" and report.snapshot.holders:
@@ -194,19 +194,21 @@ def format_report(report: LockReport, *, max_waiters: int | None = None) -> list
         ("name", escape_control_chars(report.name)),
         ("key", escape_control_chars(report.key)),
     ]
-    fields.append(("state", describe_kind(report) if is_held else _describe_free_state(report)))
+    fields.append(
+        ("state", format_state_column(report) if is_held else _describe_free_state(report))
+    )
     if snapshot.foreign_type:
         fields.append(("key holds", describe_key_type(snapshot.foreign_type)))
     for record in snapshot.holders:
         fields += _build_holder_fields(record)
     if snapshot.holder_count > len(snapshot.holders):
         fields.append(("", f"and {snapshot.holder_count - len(snapshot.holders)} more holders"))
-    fields += [("guarded by", _describe_guard(pid)) for pid in snapshot.guard_pids]
+    fields += [("guarded by", _describe_blocking_transaction(pid)) for pid in snapshot.guard_pids]
     if not snapshot.holders and snapshot.last_fencing_token:
         fields.append(("last fencing token", str(snapshot.last_fencing_token)))
     fields.append(("waiters", str(snapshot.waiters)))
     output = [f"{field_name:18}  {value}".rstrip() for field_name, value in fields]
-    return output + _format_queue(snapshot, max_waiters) + _format_nodes(snapshot)
+    return output + _format_queue(snapshot, max_waiters) + _format_quorum_node_table(snapshot)
 
 
 def describe_key_type(key_type: str) -> str:
@@ -230,16 +232,16 @@ def summarize_report(report: LockReport) -> str:
             if first.ttl_left is None
             else f"expires in {format_duration(first.ttl_left)}"
         )
-        holder = escape_control_chars(format_holder(first)) + _format_extra_holders(snapshot)
+        holder = escape_control_chars(format_holder(first)) + _format_other_holder_count(snapshot)
         return f"held by {holder}, {ttl}, {snapshot.waiters} waiting"
     if snapshot.guard_pids:
-        return f"guarded by {_describe_guard(snapshot.guard_pids[0])}"
+        return f"guarded by {_describe_blocking_transaction(snapshot.guard_pids[0])}"
     if snapshot.undecided:
         return "in an unknown state (unreachable nodes may have a holder)"
     return "free" if report.is_free else f"not held, {snapshot.waiters} waiting"
 
 
-def _describe_guard(pid: int) -> str:
+def _describe_blocking_transaction(pid: int) -> str:
     return f"an open transaction; to roll it back, run SELECT pg_terminate_backend({pid})"
 
 
@@ -316,22 +318,24 @@ def _format_holder_column(report: LockReport) -> str:
         return (
             "unknown"
             if report.snapshot.undecided
-            else "none" + _format_minority_note(report.snapshot)
+            else "none" + _format_no_majority_note(report.snapshot)
         )
-    return _format_short_holders(report.snapshot)
+    return _summarize_holders(report.snapshot)
 
 
-def _format_short_holders(snapshot: LockSnapshot) -> str:
+def _summarize_holders(snapshot: LockSnapshot) -> str:
     """Return the shortened ID of the first holder, followed by the number of other holders."""
-    return shorten_holder(format_holder(snapshot.holders[0])) + _format_extra_holders(snapshot)
+    return format_short_holder_id(format_holder(snapshot.holders[0])) + _format_other_holder_count(
+        snapshot
+    )
 
 
-def shorten_holder(holder: str) -> str:
+def format_short_holder_id(holder: str) -> str:
     """Shorten the client ID within a holder ID, and escape the result for the terminal."""
     return escape_control_chars(tokens.shorten_holder(holder, _SHORT_ID_LENGTH))
 
 
-def _format_extra_holders(snapshot: LockSnapshot) -> str:
+def _format_other_holder_count(snapshot: LockSnapshot) -> str:
     return f" and {snapshot.holder_count - 1} more" if snapshot.holder_count > 1 else ""
 
 
@@ -339,11 +343,11 @@ def _describe_free_state(report: LockReport) -> str:
     if report.snapshot.undecided:
         return "unknown (unreachable nodes may have a holder)"
     if report.is_free:
-        return "free" + _format_minority_note(report.snapshot)
+        return "free" + _format_no_majority_note(report.snapshot)
     return f"not held, reserved for the first waiter ({report.kind})"
 
 
-def _format_minority_note(snapshot: LockSnapshot) -> str:
+def _format_no_majority_note(snapshot: LockSnapshot) -> str:
     votes = snapshot.votes.values()
     holding_nodes = sum(isinstance(vote, LockSnapshot) and bool(vote.holders) for vote in votes)
     return (
@@ -388,7 +392,7 @@ def _format_queue(snapshot: LockSnapshot, max_waiters: int | None) -> list[str]:
             str(position),
             label,
             format_duration(waiter.waited),
-            _format_heartbeat(waiter.ttl_left),
+            _format_waiter_heartbeat(waiter.ttl_left),
         )
         rows.append([TableCell(cell) for cell in cells])
     output = [
@@ -399,21 +403,23 @@ def _format_queue(snapshot: LockSnapshot, max_waiters: int | None) -> list[str]:
     return output + ([f"and {hidden_count} more"] if hidden_count > 0 else [])
 
 
-def _format_heartbeat(ttl_left: float) -> str:
+def _format_waiter_heartbeat(ttl_left: float) -> str:
     if ttl_left > 0:
         return f"next due within {format_duration(ttl_left)}"
     return f"overdue by {format_duration(-ttl_left)} (will be skipped)"
 
 
-def _format_nodes(snapshot: LockSnapshot) -> list[str]:
+def _format_quorum_node_table(snapshot: LockSnapshot) -> list[str]:
     if not snapshot.votes:
         return []
     header = ("node", "holder", "ttl", "fencing token")
-    rows = [[TableCell(node), *_build_vote_cells(vote)] for node, vote in snapshot.votes.items()]
+    rows = [
+        [TableCell(node), *_build_quorum_node_cells(vote)] for node, vote in snapshot.votes.items()
+    ]
     return ["", *format_table(header, rows, use_color=False)]
 
 
-def _build_vote_cells(vote: LockSnapshot | Exception) -> list[TableCell]:
+def _build_quorum_node_cells(vote: LockSnapshot | Exception) -> list[TableCell]:
     cells = ("none", "-", "-")
     if isinstance(vote, Exception):
         cells = (f"unreachable: {escape_control_chars(str(vote))}", "-", "-")
@@ -421,7 +427,7 @@ def _build_vote_cells(vote: LockSnapshot | Exception) -> list[TableCell]:
         cells = (describe_key_type(vote.foreign_type), "-", "-")
     elif vote.holders:
         first = vote.holders[0]
-        cells = (_format_short_holders(vote), _format_ttl(first), str(first.fencing_token or "-"))
+        cells = (_summarize_holders(vote), _format_ttl(first), str(first.fencing_token or "-"))
     return [TableCell(cell) for cell in cells]
 
 
@@ -435,7 +441,7 @@ def _holder_to_json(record: HolderRecord) -> dict[str, Any]:
     }
 
 
-def build_assignments(
+def summarize_partition_group(
     group: LockReport, reports: Iterable[LockReport]
 ) -> list[PartitionAssignment]:
     """Return which items each member of a partition group holds, based on the locks in `reports`.
@@ -478,9 +484,9 @@ def format_assignments(
     rows = [
         [
             TableCell(escape_control_chars(assignment["partition"])),
-            TableCell(shorten_holder(assignment["holder"])),
+            TableCell(format_short_holder_id(assignment["holder"])),
             TableCell(str(len(assignment["names"]))),
-            TableCell(_describe_rebalance(assignment)),
+            TableCell(_describe_pending_rebalance(assignment)),
         ]
         for assignment in assignments
     ]
@@ -490,7 +496,7 @@ def format_assignments(
     return [*table_lines, ""] if rows else []
 
 
-def _describe_rebalance(assignment: PartitionAssignment) -> str:
+def _describe_pending_rebalance(assignment: PartitionAssignment) -> str:
     surplus = len(assignment["names"]) - assignment["quota"]
     if not assignment["is_member"]:
         return f"releasing {surplus} (member left or died)"

@@ -109,7 +109,7 @@ def _run(args: argparse.Namespace) -> int:
 async def _run_async(args: argparse.Namespace) -> int:
     async with open_admin_client(args) as admin:
         if args.watch is not None:
-            with _stop_on_signal() as stopped, _open_display(args) as show:
+            with _stop_on_signal() as stopped, _open_watch_display(args) as show:
                 await _watch(admin, args, stopped, show)
             return 0
         listing = await list_locks(admin, args.pattern, limit=args.limit)
@@ -174,7 +174,7 @@ def _stop_on_signal() -> Iterator[asyncio.Event]:
 
 
 @contextlib.contextmanager
-def _open_display(args: argparse.Namespace) -> Iterator[Callable[[LockListing, str], None]]:
+def _open_watch_display(args: argparse.Namespace) -> Iterator[Callable[[LockListing, str], None]]:
     """Yield a function that displays a list of locks.
 
     In a terminal, each call redraws the screen. With `--json`, or if stdout is a file or a pipe,

@@ -12,14 +12,14 @@ from typing import Final
 
 from aiodlock import LockClient, LockError, QuorumError
 from aiodlock._core.backend import NoMajorityError, TransientError
-from aiodlock.cli.admin.formatting import LockReport, PartitionAssignment, build_assignments
+from aiodlock.cli.admin.formatting import LockReport, PartitionAssignment, summarize_partition_group
 from aiodlock.cli.options import (
     REQUEST_TIMEOUT_S,
-    build_client,
-    detect_cluster,
+    create_client_from_args,
     get_backend,
     get_urls,
     redact_url,
+    switch_to_cluster_client,
     to_command_error,
 )
 
@@ -79,7 +79,7 @@ class AdminClient:
             for report in await asyncio.gather(*batch, return_exceptions=True):
                 if isinstance(report, BaseException):
                     raise report
-                if not report.is_idle:
+                if not report.is_unused:
                     reports.append(report)
         return LockListing(tuple(reports), is_complete=not is_truncated, unreachable=errors)
 
@@ -112,7 +112,9 @@ async def open_admin_client(args: argparse.Namespace) -> AsyncIterator[AdminClie
     """
     urls = get_urls(args)
     try:
-        async with await detect_cluster(build_client(args), prefix=args.prefix) as locks:
+        async with await switch_to_cluster_client(
+            create_client_from_args(args), prefix=args.prefix
+        ) as locks:
             yield AdminClient(locks, [redact_url(url) for url in urls])
     except LockError as error:
         raise to_command_error(error, urls) from error
@@ -139,5 +141,5 @@ async def list_locks(admin: AdminClient, pattern: str, *, limit: int) -> LockLis
             group_listing = await admin.fetch_listing(
                 f"{glob.escape(group.name)}:*", _MAX_PARTITION_ITEMS
             )
-        assignments += build_assignments(group, group_listing.reports)
+        assignments += summarize_partition_group(group, group_listing.reports)
     return replace(listing, assignments=tuple(assignments))

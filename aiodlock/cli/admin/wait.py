@@ -13,11 +13,11 @@ from aiodlock import ServerUnreachable
 from aiodlock._core.acquire import OUTAGE_LOG_DELAY_S
 from aiodlock.cli.admin.formatting import (
     LockReport,
+    check_key_is_lock,
     format_holder,
     print_json,
     print_status,
     report_to_json,
-    require_lock_key,
     require_valid_name,
     summarize_report,
 )
@@ -25,7 +25,7 @@ from aiodlock.cli.admin.queries import AdminClient, open_admin_client
 from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.options import (
     add_connection_options,
-    check_not_nested,
+    check_not_held_by_parent_run,
     configure_logging,
     log,
     parse_seconds,
@@ -117,10 +117,10 @@ class _LockPoller:
             report = await self._poll()
             now = time.monotonic()
             if report is not None:
-                require_lock_key(report)
+                check_key_is_lock(report)
                 if report.is_free or now >= self._deadline:
                     return report
-                check_not_nested(
+                check_not_held_by_parent_run(
                     report.name, (format_holder(record) for record in report.snapshot.holders)
                 )
                 self._report_progress(report)

@@ -25,7 +25,7 @@ SQL_LOCK_NAMES: Final = ("INSERT, no expiry", "expiry, plain DELETE", "aiodlock"
 """The names of the three locks when the demo runs on PostgreSQL."""
 
 
-def create_lock(
+def make_lock_factory(
     name: str, url: str, prefix: str
 ) -> Callable[[], AbstractAsyncContextManager[Lease | None]]:
     """Return a function that creates an async context manager for holding the lock `name`.

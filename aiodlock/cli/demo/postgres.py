@@ -14,7 +14,7 @@ from aiodlock.cli.postgres import execute_sql
 
 
 @contextmanager
-def prepare_database(url: str, prefix: str) -> Iterator[str]:
+def prepare_demo_database(url: str, prefix: str) -> Iterator[str]:
     """Create a table for the naive locks, and yield the server's name and version.
 
     `prefix` is used as the table name. On exit, the table is dropped and the demo's rows are

@@ -45,11 +45,11 @@ def run_demo(url: str, seconds: float) -> bool:
     """Run the demo on the server at `url`, and return whether the results were as expected."""
     prefix = f"aiodlock-demo:{secrets.token_hex(4)}:"
     histories: list[list[Interval]] = []
-    locks, prepare_server = tuple(LOCK_DESCRIPTIONS), _prepare_redis
+    locks, prepare_server = tuple(LOCK_DESCRIPTIONS), _prepare_demo_redis
     if not is_redis_url(url):
         from aiodlock.cli.demo import postgres
 
-        locks, prepare_server = SQL_LOCK_NAMES, postgres.prepare_database
+        locks, prepare_server = SQL_LOCK_NAMES, postgres.prepare_demo_database
     with prepare_server(url, prefix) as server:
         _print_paragraph(
             f"{_WORKER_COUNT} processes compete for one lock on {server}. Most jobs take"
@@ -100,7 +100,7 @@ def _show_progress(total: int) -> Iterator[Progress]:
 
 
 @contextmanager
-def _prepare_redis(url: str, prefix: str) -> Iterator[str]:
+def _prepare_demo_redis(url: str, prefix: str) -> Iterator[str]:
     """Yield the server's name and version, and delete the demo's keys after the block."""
     with Redis.from_url(url) as redis:
         try:
@@ -131,16 +131,18 @@ def _run_scenario(
         _print_paragraph(
             f"     killed process 1 while it held the lock; acquisitions so far: {acquired}"
         )
-        pool.run_until(_start_timer(_OBSERVATION_S))
+        pool.run_until(_make_timeout_predicate(_OBSERVATION_S))
         planned_rounds, has_timed_out = (
             max(1, int(seconds / _OBSERVATION_S) - 1),
-            _start_timer(seconds + _PHASE_TIMEOUT_S),
+            _make_timeout_predicate(seconds + _PHASE_TIMEOUT_S),
         )
         # On a busy machine, the planned rounds may not be enough to show how the lock behaves. In
         # that case, keep running rounds until the result is clear or the timeout expires.
-        while planned_rounds > 0 or not (_is_conclusive(lock, pool.history) or has_timed_out()):
+        while planned_rounds > 0 or not (
+            _is_result_conclusive(lock, pool.history) or has_timed_out()
+        ):
             pool.assign(1, DemoJob(_LONG_JOB_S))
-            pool.run_until(_start_timer(_OBSERVATION_S))
+            pool.run_until(_make_timeout_predicate(_OBSERVATION_S))
             planned_rounds -= 1
         elapsed_s, acquired_later = time.monotonic() - killed_at, len(pool.history) - acquired
         overlap_count = len(find_overlaps(pool.history))
@@ -156,7 +158,7 @@ def _run_scenario(
     return pool.history
 
 
-def _is_conclusive(lock: str, history: Sequence[Interval]) -> bool:
+def _is_result_conclusive(lock: str, history: Sequence[Interval]) -> bool:
     """Return whether `history` shows how `lock` handles both a killed holder and a long job."""
     if lock.endswith("no expiry"):
         return True  # No worker can acquire this lock after its holder is killed.
@@ -165,7 +167,7 @@ def _is_conclusive(lock: str, history: Sequence[Interval]) -> bool:
     return recovery_cell.style is CellStyle.GOOD and overlap_cell.style in conclusive_styles
 
 
-def _start_timer(seconds: float) -> Callable[[], bool]:
+def _make_timeout_predicate(seconds: float) -> Callable[[], bool]:
     deadline = time.monotonic() + seconds
     return lambda: time.monotonic() > deadline
 
@@ -188,7 +190,7 @@ class _WorkerPool:
 
     def run_until(self, predicate: Callable[[], bool]) -> None:
         """Read the workers' reports and update the progress display until `predicate()` is true."""
-        has_timed_out = _start_timer(_PHASE_TIMEOUT_S)
+        has_timed_out = _make_timeout_predicate(_PHASE_TIMEOUT_S)
         while not predicate():
             if has_timed_out():
                 raise CommandError("the demo timed out; this machine may be overloaded", 1)
@@ -264,7 +266,7 @@ def find_overlaps(history: Iterable[Interval]) -> list[tuple[Interval, Interval]
     return pairs
 
 
-def find_out_of_order(history: Iterable[Interval]) -> list[tuple[Interval, Interval]]:
+def find_fencing_token_violations(history: Iterable[Interval]) -> list[tuple[Interval, Interval]]:
     """Return the pairs of consecutive intervals in which the fencing token did not increase.
 
     A missing fencing token counts as 0.
@@ -298,7 +300,7 @@ def build_result_row(lock: str, history: Sequence[Interval]) -> list[TableCell]:
         if next_ns < inf
         else TableCell(f"{_WORKER_COUNT - 1} stuck", CellStyle.BAD),
         TableCell("out of order" if has_tokens else "none")
-        if find_out_of_order(history)
+        if find_fencing_token_violations(history)
         else TableCell("in order", CellStyle.GOOD),
     ]
 

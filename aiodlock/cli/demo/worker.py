@@ -14,7 +14,7 @@ from multiprocessing import parent_process
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aiodlock import Lease, LeaseLostError
-from aiodlock.cli.demo.locks import create_lock
+from aiodlock.cli.demo.locks import make_lock_factory
 
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection
@@ -57,7 +57,7 @@ def run_demo_worker(lock: str, url: str, prefix: str, pipe: Connection) -> None:
 
 
 async def _run_jobs(name: str, url: str, prefix: str, pipe: Connection) -> None:
-    lock = create_lock(name, url, prefix)
+    lock = make_lock_factory(name, url, prefix)
     job: DemoJob | None = None
     while True:
         job = job or (pipe.recv() if pipe.poll() else DemoJob(SHORT_JOB_S))

@@ -87,7 +87,7 @@ async def run_diagnostics(
     from aiodlock.cli.doctor.catalog import build_findings
 
     try:
-        locks = options.create_client(
+        locks = options.create_client_from_factory(
             create_diagnostics_factory(urls),
             prefix=config.prefix,
             ttl=config.ttl,

@@ -15,11 +15,11 @@ from aiodlock.cli.options import (
     REQUEST_TIMEOUT_S,
     HelpFormatter,
     add_connection_options,
-    build_client,
     configure_logging,
-    detect_cluster,
+    create_client_from_args,
     get_urls,
     log,
+    switch_to_cluster_client,
     to_command_error,
 )
 
@@ -105,7 +105,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     )
     _add_wait_options(parser)
     _add_lease_options(parser)
-    _add_shared_lock_options(parser)
+    _add_lock_type_options(parser)
     add_connection_options(parser)
     parser.set_defaults(run=_run)
 
@@ -166,7 +166,7 @@ def _add_lease_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_shared_lock_options(parser: argparse.ArgumentParser) -> None:
+def _add_lock_type_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group(
         "shared lock options", "All clients that lock NAME must use the same type of lock."
     )
@@ -192,12 +192,12 @@ def _run(args: argparse.Namespace) -> int:
         _raise_usage_error("`aiodlock run` requires Linux or macOS")
     configure_logging(args)
     command = _parse_command(args)
-    client = build_client(args, ttl=args.ttl)
+    client = create_client_from_args(args, ttl=args.ttl)
     try:
         if args.every is None:
             _build_lock(client, args)
         else:
-            _build_job(client, args)
+            _build_periodic_job_runner(client, args)
     except (TypeError, ValueError) as error:
         _raise_usage_error(str(error))
     from aiodlock.cli.run.signals import interrupt_process_group
@@ -210,7 +210,7 @@ def _run(args: argparse.Namespace) -> int:
 
 async def _run_async(command: list[str], client: LockClient, args: argparse.Namespace) -> int:
     """Run the command under the lock and return the exit code."""
-    from aiodlock.cli.run.supervisor import run_locked, run_periodically
+    from aiodlock.cli.run.supervisor import run_once_with_lock, run_periodically
 
     urls = get_urls(args)
     # If the user is willing to wait for the lock, do not fail here when the server is unreachable.
@@ -218,10 +218,10 @@ async def _run_async(command: list[str], client: LockClient, args: argparse.Name
     should_wait_for_server = args.wait is None or args.wait > REQUEST_TIMEOUT_S
     try:
         with suppress(*[ServerUnreachable] * should_wait_for_server):
-            client = await detect_cluster(client, prefix=args.prefix, ttl=args.ttl)
+            client = await switch_to_cluster_client(client, prefix=args.prefix, ttl=args.ttl)
         if args.every is not None:
-            return await run_periodically(client, _build_job(client, args), command)
-        return await run_locked(client, _build_lock(client, args), command)
+            return await run_periodically(client, _build_periodic_job_runner(client, args), command)
+        return await run_once_with_lock(client, _build_lock(client, args), command)
     except LockTimeout as error:
         log.warning("%s", error)
         return int(args.conflict_exit_code)
@@ -244,7 +244,7 @@ def _parse_command(args: argparse.Namespace) -> list[str]:
     return command
 
 
-def _build_job(
+def _build_periodic_job_runner(
     client: LockClient, args: argparse.Namespace
 ) -> functools.partial[Coroutine[Any, Any, None]]:
     """Return `client.run` with all arguments bound except the job function."""

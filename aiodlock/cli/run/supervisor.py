@@ -21,7 +21,7 @@ from aiodlock import (
 from aiodlock._core.lease import get_controller
 from aiodlock._recipes.job import JobFunction
 from aiodlock.cli.errors import CommandError, ExitCode
-from aiodlock.cli.options import HOLDERS_ENV_VAR, check_not_nested, log
+from aiodlock.cli.options import HOLDERS_ENV_VAR, check_not_held_by_parent_run, log
 from aiodlock.cli.run.process import ChildProcess, spawn_child
 from aiodlock.cli.run.signals import FATAL_SIGNALS, SignalHandler
 
@@ -39,7 +39,7 @@ _KILL_RESERVE_RATIO: Final = 0.1
 _LOST_GRACE_S: Final = 1.0
 
 
-async def run_locked(client: LockClient, lock: Lock, command: Sequence[str]) -> int:
+async def run_once_with_lock(client: LockClient, lock: Lock, command: Sequence[str]) -> int:
     """Run `command` once while holding `lock`, and return the exit code.
 
     Args:
@@ -117,7 +117,7 @@ async def _acquire(lock: Lock) -> Lease:
         with contextlib.suppress(ServerUnreachable):  # `acquire()` below handles an outage.
             info = await lock.inspect()
             shared_holders = (entry.holder for entry in getattr(info, "holders", ()))
-            check_not_nested(lock.name, (info.holder, *shared_holders))
+            check_not_held_by_parent_run(lock.name, (info.holder, *shared_holders))
     return await lock.acquire()
 
 
@@ -197,7 +197,7 @@ async def _stop_child(
         remaining = min(_LOST_GRACE_S, grace)
     log.error(
         "%s; sending SIGTERM to the command, then SIGKILL in %.1f s",
-        _describe_loss(lease, lost_task),
+        _describe_lease_loss(lease, lost_task),
         remaining,
     )
     child.terminate()
@@ -215,7 +215,7 @@ async def _wait_for_exit_or_loss(
     await asyncio.wait(futures, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
 
 
-def _describe_loss(lease: Lease, lost_task: asyncio.Task[LostReason | None]) -> str:
+def _describe_lease_loss(lease: Lease, lost_task: asyncio.Task[LostReason | None]) -> str:
     reason = lost_task.result() if lost_task.done() else None
     if reason is not None:
         token = lease.fencing_token

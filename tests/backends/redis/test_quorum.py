@@ -29,7 +29,7 @@ from aiodlock import (
 from aiodlock.testing import LockServer
 from tests.mutation.mutant import script_sha
 from tests.support import leaks
-from tests.support.internals import _acquire, find_out_of_order, find_overlaps
+from tests.support.internals import _acquire, find_fencing_token_violations, find_overlaps
 from tests.support.polling import wait_until
 from tests.support.processes import contenders, forking
 from tests.support.redis import traffic
@@ -231,7 +231,7 @@ async def test_processes_never_overlap(
     print(f"\n{len(intervals)} acquisitions by {2 * tasks} contenders in two processes")
     assert sum(worker.losses for worker in workers) == 0
     assert find_overlaps(intervals) == []
-    assert find_out_of_order(intervals) == []
+    assert find_fencing_token_violations(intervals) == []
 
 
 async def test_forked_child_locks_independently_of_its_parent(

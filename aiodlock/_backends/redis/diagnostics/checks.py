@@ -83,7 +83,7 @@ def run_checks(
         _check_latency(facts, config),
         _check_keys(facts),
         _check_connections(facts),
-        _report_unavailable(facts),
+        _report_skipped_checks(facts),
     ]
     results = [(finding_id, text) for check in checks for finding_id, text in check]
     return [DiagnosticResult(finding_id, text, facts.address) for finding_id, text in results]
@@ -106,14 +106,14 @@ def _check_server(facts: ServerFacts) -> _CheckResults:
     detail = " ".join(filter(None, (product, version, facts.mode)))
     if product.lower() in UNTESTED_SERVERS:
         yield "untested-server", detail
-    elif product == "Redis" and is_older(version, (6, 2)):
+    elif product == "Redis" and is_version_older(version, (6, 2)):
         yield "old-server", detail
     elif facts.failure is None:
         yield "server", detail
     if facts.sentinel_count:
         yield (
             "sentinel-managed",
-            f"{pluralize(facts.sentinel_count, 'Sentinel')} monitoring this server",
+            f"{format_count(facts.sentinel_count, 'Sentinel')} monitoring this server",
         )
 
 
@@ -137,7 +137,7 @@ def _check_memory(facts: ServerFacts) -> _CheckResults:
     amount = format_size(used) + (f" of {format_size(limit)} used" if limit else ", no limit")
     if policy != "noeviction":
         evicted = facts.get_number("evicted_keys") or 0
-        eviction_note = f"; {pluralize(evicted, 'key')} evicted" if evicted else ""
+        eviction_note = f"; {format_count(evicted, 'key')} evicted" if evicted else ""
         yield (
             ("eviction-enabled" if limit else "eviction-policy"),
             f"{policy}; {amount}{eviction_note}",
@@ -160,7 +160,7 @@ def _check_persistence(facts: ServerFacts, *, is_quorum_node: bool) -> _CheckRes
     finding_id, detail = (
         _classify_appendfsync(facts.config)
         if aof_enabled
-        else ("aof-disabled", _describe_snapshots(facts.config))
+        else ("aof-disabled", _describe_rdb_settings(facts.config))
     )
     if finding_id:
         yield (
@@ -177,7 +177,7 @@ def _classify_appendfsync(config: dict[str, str]) -> tuple[str, str]:
     return finding_id, f"AOF enabled, appendfsync {appendfsync}"
 
 
-def _describe_snapshots(config: dict[str, str]) -> str:
+def _describe_rdb_settings(config: dict[str, str]) -> str:
     if "save" not in config:
         return "AOF disabled; snapshot settings unknown"
     return (
@@ -200,12 +200,12 @@ def _check_replicas(facts: ServerFacts) -> _CheckResults:
         facts.get_number("min-replicas-to-write"),
         facts.get_number("min_slaves_good_slaves"),
     )
-    count = pluralize(len(facts.replicas), "replica")
+    count = format_count(len(facts.replicas), "replica")
     if min_replicas and good_replicas is not None and good_replicas < min_replicas:
         yield (
             "too-few-replicas",
             (
-                f"{pluralize(good_replicas, 'healthy replica')}, but min-replicas-to-write is"
+                f"{format_count(good_replicas, 'healthy replica')}, but min-replicas-to-write is"
                 f" {min_replicas:.0f}"
             ),
         )
@@ -292,12 +292,12 @@ def _check_keys(facts: ServerFacts) -> _CheckResults:
     if not key_scan.is_complete:
         yield (
             "incomplete-scan",
-            f"scan stopped after {pluralize(key_scan.key_count, 'key')}",
+            f"scan stopped after {format_count(key_scan.key_count, 'key')}",
         )
     elif not suspect:
         yield (
             "cleanup",
-            f"{pluralize(key_scan.key_count, 'key')} under the prefix, no leftovers",
+            f"{format_count(key_scan.key_count, 'key')} under the prefix, no leftovers",
         )
 
 
@@ -306,13 +306,13 @@ def _report_suspect_keys(key_scan: KeyScanResult) -> _CheckResults:
         ("no-ttl", "without a TTL", key_scan.no_ttl),
         ("not-a-lock", "of the wrong type", key_scan.wrong_type),
         ("foreign-locks", "from another library", key_scan.foreign),
-        ("abandoned-queues", "with only expired waiters", key_scan.dead_queues),
+        ("abandoned-queues", "with only expired waiters", key_scan.abandoned_queues),
         ("unrecognized-keys", "not belonging to a lock", key_scan.unrecognized),
     ):
         if keys:
             yield (
                 finding_id,
-                f"{pluralize(len(keys), 'key')} {description}: {format_key_sample(keys)}",
+                f"{format_count(len(keys), 'key')} {description}: {format_key_sample(keys)}",
             )
 
 
@@ -329,7 +329,7 @@ def _check_connections(facts: ServerFacts) -> _CheckResults:
         yield "small-pubsub-buffer", f"Pub/Sub output buffer limit is {format_size(hard_limit)}"
 
 
-def _report_unavailable(facts: ServerFacts) -> _CheckResults:
+def _report_skipped_checks(facts: ServerFacts) -> _CheckResults:
     for label, reason in facts.unavailable.items():
         yield "check-skipped", f"{_PROBE_PURPOSES.get(label, label)} ({label}: {reason})"
 
@@ -346,7 +346,7 @@ def detect_product(info: dict[str, str]) -> tuple[str, str]:
     return "Redis", info.get("redis_version", "")
 
 
-def is_older(version: str, minimum: tuple[int, int]) -> bool:
+def is_version_older(version: str, minimum: tuple[int, int]) -> bool:
     """Return whether `version` is older than `minimum`, or False if it cannot be parsed."""
     parts = version.split(".")
     if len(parts) < 2 or not (parts[0].isdecimal() and parts[1].isdecimal()):
@@ -363,7 +363,7 @@ def parse_pubsub_buffer_limit(limits: str) -> float:
     return int(hard_limit) if hard_limit.isdecimal() else 0
 
 
-def pluralize(number: float, noun: str) -> str:
+def format_count(number: float, noun: str) -> str:
     """Return a count with its noun, such as `1 key` or `2 keys`."""
     return f"{number:.0f} {noun}" if number == 1 else f"{number:.0f} {noun}s"
 

@@ -94,28 +94,28 @@ async def _run_probes(probe: ProbeConnection) -> None:
     if facts.mode == "sentinel":
         return
     steps = (
-        ("TIME", _collect_clock),
+        ("TIME", _collect_initial_clock_offset),
         ("CONFIG GET", _collect_config),
         ("CLUSTER INFO", _collect_cluster_info),
         ("EVALSHA", _collect_permissions),
         ("PUBLISH", measure_notifications),
         ("SLOWLOG GET", _collect_slowlog),
         ("PUBSUB NUMSUB", _collect_sentinel_count),
-        ("SCAN", orphaned_keys.find_orphaned_keys),
-        ("TIME", _collect_clock_again),
+        ("SCAN", orphaned_keys.scan_for_suspect_keys),
+        ("TIME", _collect_final_clock_offset),
     )
     for label, step in steps:
         with probe.record_parse_errors(label):
             await step(probe)
 
 
-async def _collect_clock(probe: ProbeConnection) -> None:
-    probe.facts.clock = await measure_clock(probe)
+async def _collect_initial_clock_offset(probe: ProbeConnection) -> None:
+    probe.facts.clock = await measure_clock_offset(probe)
 
 
-async def _collect_clock_again(probe: ProbeConnection) -> None:
+async def _collect_final_clock_offset(probe: ProbeConnection) -> None:
     if probe.facts.clock is not None:
-        probe.facts.clock_later = await measure_clock(probe)
+        probe.facts.clock_later = await measure_clock_offset(probe)
 
 
 async def _collect_cluster_info(probe: ProbeConnection) -> None:
@@ -212,7 +212,7 @@ async def _collect_sentinel_count(probe: ProbeConnection) -> None:
         probe.facts.sentinel_count = int(reply[1])
 
 
-async def measure_clock(probe: ProbeConnection) -> ClockOffset | None:
+async def measure_clock_offset(probe: ProbeConnection) -> ClockOffset | None:
     """Estimate the server's clock offset from the fastest of several `TIME` requests."""
     readings: list[ClockOffset] = []
     deadline = time.monotonic() + _SAMPLING_TIMEOUT_S

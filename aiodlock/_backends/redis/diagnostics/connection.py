@@ -100,7 +100,7 @@ class ProbeConnection:
         self.check_deadline()
         async with self.redis.pipeline(transaction=False) as pipe:
             for command in commands:
-                _queue_command(pipe, command)
+                _add_to_pipeline(pipe, command)
             replies: list[Any] = await pipe.execute(raise_on_error=False)
         return replies
 
@@ -146,5 +146,5 @@ async def _connect(redis: Redis) -> None:
     await pool.release(await pool.get_connection())  # type: ignore[no-untyped-call]
 
 
-def _queue_command(pipe: Pipeline, command: tuple[str | int, ...]) -> None:
+def _add_to_pipeline(pipe: Pipeline, command: tuple[str | int, ...]) -> None:
     pipe.execute_command(*command)

@@ -49,7 +49,7 @@ class KeyScanResult:
         no_ttl: Lock keys that never expire.
         wrong_type: Lock keys that hold a value of another type.
         foreign: Locks written by another library.
-        dead_queues: Queues of free locks whose waiters have all expired.
+        abandoned_queues: Queues of free locks whose waiters have all expired.
         unrecognized: Keys that do not belong to a lock.
     """
 
@@ -58,7 +58,7 @@ class KeyScanResult:
     no_ttl: list[str] = field(default_factory=list)
     wrong_type: list[str] = field(default_factory=list)
     foreign: list[str] = field(default_factory=list)
-    dead_queues: list[str] = field(default_factory=list)
+    abandoned_queues: list[str] = field(default_factory=list)
     unrecognized: list[str] = field(default_factory=list)
 
 

@@ -38,7 +38,7 @@ _TYPES_BY_SUFFIX: Final = {
 }
 
 
-async def find_orphaned_keys(probe: ProbeConnection) -> None:
+async def scan_for_suspect_keys(probe: ProbeConnection) -> None:
     """Scan for leftover and invalid keys, and store the result in `probe.facts.key_scan`.
 
     Nothing is stored if the server rejects the commands that the scan needs.
@@ -53,8 +53,8 @@ async def find_orphaned_keys(probe: ProbeConnection) -> None:
             return
     queues = [key for key in keys if key.endswith(":queue") and key not in result.wrong_type]
     for queue in queues[:_MAX_QUEUES]:
-        if await _is_dead_queue(probe, queue):
-            result.dead_queues.append(queue)
+        if await _is_abandoned_queue(probe, queue):
+            result.abandoned_queues.append(queue)
     probe.facts.key_scan = result
 
 
@@ -125,7 +125,7 @@ async def _find_foreign_locks(
             result.foreign.append(key)
 
 
-async def _is_dead_queue(probe: ProbeConnection, queue: str) -> bool:
+async def _is_abandoned_queue(probe: ProbeConnection, queue: str) -> bool:
     """Return whether the lock is free and all waiters in `queue` have expired."""
     lock = queue.removesuffix(":queue")
     exists, waiters, server_time = await probe.execute_many(

@@ -73,7 +73,7 @@ async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
     if is_local and not {"+set", "+del", f"~{probe.config.prefix}*"} & rules:
         await _probe_write(probe, key)
     if is_local and not facts.write_error:
-        _record_failures(probe, commands, replies)
+        _record_failed_commands(probe, commands, replies)
     script_rules = {f"+{name}" for name in ("evalsha", "eval", "time", "get", "exists", "zcard")}
     if is_local and not {*script_rules, f"~{probe.config.prefix}*"} & rules:
         return commands[_REQUIRED_COMMANDS.index(("EVALSHA", _INSPECT_SHA, *_INSPECT_ARGS))]
@@ -111,11 +111,11 @@ def _find_denied_rules(
         # also tested on its own.
         if command[0].startswith("EVAL") and command[0].lower() not in message.lower():
             continue
-        denied[_get_acl_rule(command, message, prefix)] = message
+        denied[_infer_missing_acl_rule(command, message, prefix)] = message
     return denied
 
 
-def _record_failures(
+def _record_failed_commands(
     probe: ProbeConnection, commands: list[tuple[str, ...]], replies: list[Any]
 ) -> None:
     """Record the commands that fail for a reason other than missing permissions.
@@ -132,7 +132,7 @@ def _record_failures(
         probe.facts.failed[", ".join(command_names)] = message
 
 
-def _get_acl_rule(command: tuple[str, ...], message: str, prefix: str) -> str:
+def _infer_missing_acl_rule(command: tuple[str, ...], message: str, prefix: str) -> str:
     if "access a key" in message or "of the keys" in message:
         return f"~{prefix}*"
     name = command[0].lower()

@@ -15,7 +15,7 @@ def run_quorum_checks(nodes: Sequence[ServerFacts]) -> list[DiagnosticResult]:
 
     If there are none, return one finding that says how many nodes can fail.
     """
-    checks = (_check_availability, _check_node_count, _check_independence, _check_topology)
+    checks = (_check_availability, _check_node_count, _check_node_independence, _check_topology)
     findings = [
         DiagnosticResult(finding_id, text, "")
         for check in checks
@@ -45,13 +45,13 @@ def _check_node_count(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]
         yield "even-nodes", f"{len(nodes)} nodes; only {tolerated} can fail"
 
 
-def _check_independence(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
+def _check_node_independence(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
     for first, second in combinations(nodes, 2):
         pair = f"{first.address} and {second.address}"
-        if _has_same_value(first, second, "run_id"):
+        if _have_same_info_field(first, second, "run_id"):
             yield "duplicate-node", f"{pair} are the same server"
         # A primary and its replicas share a replication ID.
-        elif _has_same_value(first, second, "master_replid"):
+        elif _have_same_info_field(first, second, "master_replid"):
             yield "replicated-nodes", f"{pair} have the same replication ID"
         elif (skew_s := _compute_clock_skew(first, second)) > MAX_CLOCK_OFFSET_S:
             yield "clock-skew", f"{pair} differ by {skew_s:.1f} s"
@@ -65,7 +65,7 @@ def _check_topology(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
             yield "node-in-cluster", f"{node.address} is in a cluster"
 
 
-def _has_same_value(first: ServerFacts, second: ServerFacts, key: str) -> bool:
+def _have_same_info_field(first: ServerFacts, second: ServerFacts, key: str) -> bool:
     return key in first.info and first.info[key] == second.info.get(key)
 
 
