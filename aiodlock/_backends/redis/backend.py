@@ -53,9 +53,9 @@ _log = logging.getLogger("aiodlock")
 # The maximum number of leases to extend in one script call. A script blocks the server for all
 # other clients, and extending 100 leases takes about 0.5 ms.
 _MAX_EXTEND_BATCH: Final = 100
-# The maximum number of failed releases to remember, which is enough for an outage of about a
-# minute. After a failed release, the acquisition may still be in the server's queue. If the server
-# later hands the lock to that acquisition, the client must release the lock again.
+# The maximum number of failed releases to remember. A waiter whose release failed may still be
+# queued on the server. If it is granted the lock later, the client must retry the release. This
+# limit is enough for an outage of about a minute.
 _MAX_UNCONFIRMED_RELEASES: Final = 1000
 
 
@@ -97,8 +97,8 @@ class RedisBackend(
         # The tasks that are currently acquiring a lock, by owner token.
         self._waiters: dict[str, Waiter] = {}
         self._subscribed_tokens: set[str] = set()
-        # The owner tokens of waiters that were notified and have not had a failed attempt since
-        # then.
+        # The owner tokens of notified waiters. A token is removed when its waiter's next attempt to
+        # acquire the lock fails.
         self._notified_tokens: set[str] = set()
         self._unconfirmed_releases: dict[str, Acquisition[AcquisitionState]] = {}
         self._background = BackgroundTasks()
@@ -155,9 +155,9 @@ class RedisBackend(
         if reply[0] == 0:
             if was_notified:
                 self._notified_tokens.discard(token)
-            # A failed non-blocking attempt leaves nothing on the server. A release is needed only
-            # if a duplicate of the request is still in flight, because that could still acquire the
-            # lock.
+            # A failed non-blocking attempt leaves nothing on the server, so it normally needs no
+            # release. However, a duplicate request that is still in flight could acquire the lock
+            # later.
             if waiter_ttl_ms == 0:
                 acquisition.needs_release = bool(
                     acquisition.get_backend_state().pending_connection_ids
@@ -214,17 +214,16 @@ class RedisBackend(
                 False, NOT_A_LOCK, self._context.get_or_create_state(acquisition).release_count > 1
             )
         except TransientError:
-            # The acquisition may still be in the server's queue. Remember it, so that the release
-            # can be repeated if the server hands it the lock later. Skip this if there is a
-            # cooldown, which a second release could end early, or if no acquire request was ever
-            # sent.
+            # The caller may still be queued on the server and be granted the lock later, so
+            # remember to release it again. That is unnecessary if no acquire request was sent. It
+            # is unsafe with a cooldown, which a second release could end early.
             if cooldown_until is None and acquisition.was_sent:
                 self._remember_failed_release(acquisition)
             raise
         self._unconfirmed_releases.pop(acquisition.token, None)
-        # An unanswered hand-over request may have replaced the lease with a ticket, so release the
-        # ticket too. Do this after releasing the lease, because a delayed hand-over request can
-        # then no longer create the ticket.
+        # If `hand_over` got no reply, it may still have replaced the lease with a ticket, so
+        # release the ticket too. The lease is released first so that a delayed `hand_over` request
+        # cannot create the ticket afterwards.
         if acquisition.handed_over is not None:
             await self.release(
                 acquisition.handed_over, timeout=timeout, cooldown_until=cooldown_until, retry=retry
@@ -267,8 +266,9 @@ class RedisBackend(
         self, lease: LeaseRef[AcquisitionState], call: ScriptCall, timeout: float
     ) -> NotOwned | None:
         state = self._context.get_or_create_state(lease.acquisition)
-        # Count this request as a release until its reply arrives. If the reply is lost, a later
-        # release can then tell that this request may already have ended the lease.
+        # This request ends the lease, so count it as a release until its reply arrives. If the
+        # reply is lost, a later release that finds the lease gone can attribute that to this
+        # request.
         state.release_count += 1
         try:
             is_owned, current_value = await self._executor.execute(call, timeout, retry=True)
@@ -327,7 +327,7 @@ class RedisBackend(
         await self._router.aclose()
 
     def _remember_failed_release(self, acquisition: Acquisition[AcquisitionState]) -> None:
-        """Remember a failed release, to repeat it if the acquisition is handed the lock later."""
+        """Remember a failed release, so that it can be retried if the lock is granted later."""
         self._unconfirmed_releases[acquisition.token] = acquisition
         if len(self._unconfirmed_releases) > _MAX_UNCONFIRMED_RELEASES:
             del self._unconfirmed_releases[next(iter(self._unconfirmed_releases))]
@@ -342,10 +342,10 @@ class RedisBackend(
             self._wake_waiter(tokens.parse_owner_token(current_value))
 
     def _on_holder_seen(self, current_value: str | None) -> None:
-        """Wake the waiter that a reply names as the lock's holder, if it belongs to this client.
+        """Wake the local waiter, if any, that the server reports as the lock's new holder.
 
-        The waiter is not marked as notified. This lets `acquire` notice that the Pub/Sub
-        notification never arrived, and check the subscription.
+        The waiter is not marked as notified, so that `acquire` can detect the missing Pub/Sub
+        notification and check the subscription.
         """
         if waiter := self._waiters.get(tokens.parse_owner_token(current_value or "")):
             waiter.wake()
@@ -388,7 +388,7 @@ class RedisBackend(
         self._wake_all_waiters()
 
     def _warn_about_polling(self, cause: str) -> None:
-        """Warn that notifications are unavailable, at most once until the next subscription."""
+        """Warn that notifications are unavailable. The warning is logged once per outage."""
         if not self._has_warned:
             self._has_warned = True
             _log.warning("Notifications are unavailable, falling back to polling: %s", cause)

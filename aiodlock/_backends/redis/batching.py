@@ -66,9 +66,9 @@ class ExtendCall(ScriptCall):
             return
         for position, index in enumerate(self._sent_indexes[connection_id]):
             is_owned, result = reply[2 * position : 2 * position + 2]
-            # A proxy may send the whole batch to the server that has the first key, where the other
-            # keys do not exist. If a batch reports a lease as not held, record no result, so that
-            # the lease is checked again in a call of its own.
+            # A proxy may route the whole batch by its first key, so the other keys can wrongly
+            # appear to be missing. Ignore a "not held" result from a batch, so that the lease is
+            # checked again individually.
             if is_owned or len(self._leases) == 1:
                 self.results[index] = is_owned, result
 
@@ -101,8 +101,8 @@ class ExtendBatcher:
         except (LockError, TransientError) as failure:
             error = failure
         results: dict[int, tuple[int, Any] | LockError | TransientError] = {**call.results}
-        # A problem with one key must not cause the other leases to be lost, so retry each lease
-        # that has no result in a separate call.
+        # An error on one key must not cause the other leases to be lost. If a lease has no result
+        # yet, retry it individually.
         cause = None if error is None else error.__cause__
         if len(leases) > 1 and (error is None or isinstance(cause, ResponseError)):
             if isinstance(cause, ClusterCrossSlotError):

@@ -4,7 +4,7 @@ This module has the calls for exclusive locks, shared locks (read-write locks an
 hand-over and cached results. Each script in `lua/` documents its arguments and replies.
 
 A call can be sent more than once: as a retry, or on a second connection while the first is
-unresponsive (a hedged request). Each request that is sent for a call is called a "copy" of it.
+unresponsive (a hedged request).
 """
 
 from __future__ import annotations
@@ -89,9 +89,9 @@ class ClientContext:
     Args:
         on_holder_seen: Called with the value of the lock key when an attempt to acquire the lock is
             refused.
-        on_release: Called when the reply to a release names a holder. The first argument is 0 if
-            that holder already had the lock, and nonzero if the release handed the lock to it. The
-            second argument is the holder's lock value or owner token.
+        on_release: Called with `(status, holder)` when the reply to a release reports who holds the
+            lock. `holder` is a lock value or an owner token. `status` is nonzero if this release
+            granted the lock to `holder`, or 0 if `holder` already had it.
     """
 
     def __init__(
@@ -230,8 +230,8 @@ class ReleaseCall(ScriptCall):
         return SimpleScriptCall(DISCARD, self.name, [self.key], self.acquisition.token)
 
     def is_hedged_reply_final(self, reply: Any) -> bool:
-        # Only status 1 (released) is certain. Any other status may just mean that the original
-        # request, which is still unanswered, has already released the lock.
+        # Only status 1 (released) is final. With any other status, the lock may have been released
+        # by the original request, whose reply has not arrived yet.
         return bool(reply[0] == 1)
 
     def on_sent(self, connection_id: int) -> None:
@@ -263,8 +263,8 @@ class SharedReleaseCall(ReleaseCall):
     def parse_reply(self, reply: list[Any]) -> Released:
         """Return whether the caller's lease was released.
 
-        The result never names another holder. A shared lock can have many holders, so another
-        holder is not a sign that the lease was lost.
+        The result does not report other holders. A read-write lock or semaphore can have many
+        holders, so their presence does not mean that the caller lost its lease.
         """
         return Released(reply[0] == 1, None, self._state.release_count > 1)
 
@@ -322,12 +322,12 @@ def get_release_call_factory(
 
 
 def is_valid_shared_release_reply(reply: list[Any]) -> bool:
-    """Return whether `reply` is valid for `shared_release.lua`: 0 or 1, then owner tokens."""
+    """Return whether `reply` is a status (0 or 1) followed by any number of owner tokens."""
     return bool(reply) and reply[0] in (0, 1) and all(type(value) is bytes for value in reply[1:])
 
 
 def wake_listed_waiters(context: ClientContext, reply: Any) -> None:
-    """Wake each waiter of this client whose owner token is listed in `reply`."""
+    """Wake the local waiters whose owner tokens are listed in `reply`."""
     if isinstance(reply, list):
         for value in reply[1:]:
             context.on_release(1, decode_text(value))
@@ -390,7 +390,10 @@ class DowngradeCall(ScriptCall):
 
 
 class _SharedHolderCall(SimpleScriptCall):
-    """A call for one holder of a shared lock. The reply is `[1, remaining ms]` or `[0]`."""
+    """Base class for calls that update one holder's lease on a read-write lock or semaphore.
+
+    The reply is `[1, remaining ms]` on success, or `[0]` if the caller is not a holder.
+    """
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
         return reply == [0] or (len(reply) == 2 and reply[0] == 1 and type(reply[1]) is int)
@@ -511,7 +514,7 @@ ACQUIRE_CALLS: Final[dict[type[Acquisition], Callable[..., AcquireCall]]] = {
     TicketAcquisition: AdoptCall,
     OnceAcquisition: GetResultOrAcquireCall,
 }
-"""The call class for each type of acquisition that does not use `AcquireCall`."""
+"""Maps special types of acquisition to the call class to use instead of `AcquireCall`."""
 
 
 def build_hand_over_call(lease: LeaseRef[AcquisitionState], ticket: str, ttl_ms: int) -> ScriptCall:

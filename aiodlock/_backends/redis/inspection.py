@@ -38,8 +38,8 @@ INSPECT: Final = LuaScript("inspect")
 _SCAN_COUNT: Final = 1000
 # The number of items that come before the list of holders in the reply from `inspect.lua`.
 _HEADER_LENGTH: Final = 6
-# The TTL to report for a waiter whose expiry time is missing on the server. Such a waiter counts as
-# alive, because a later poll will give it a new expiry time.
+# The TTL to report for a waiter that has no expiry time on the server. The waiter is treated as
+# alive, because the next poll of the lock will give it a new expiry time.
 _DEFAULT_WAITER_TTL_S: Final = 6.0
 
 
@@ -50,8 +50,8 @@ class InspectCall(SimpleScriptCall):
         super().__init__(INSPECT, name, [*keys, keys.grants], str(int(include_waiters)))
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
-        # The reply to a refused acquire request can look similar. Also check that the third item is
-        # a string (the key type), so that such a reply is never mistaken for this one.
+        # A reply from `acquire.lua` can have a similar shape. To tell them apart, check that the
+        # third item (the key type) is a string.
         return len(reply) >= _HEADER_LENGTH and len(reply) % 3 == 0 and type(reply[2]) is bytes
 
     def parse_reply(self, reply: list[Any]) -> LockSnapshot:
@@ -124,10 +124,10 @@ def _merge_holder_records(
 ) -> HolderRecord:
     """Merge the records that different nodes have for the same holder.
 
-    The merged TTL is the time until the lease is left on fewer than a majority of the nodes.
+    The merged TTL is how long a majority of the nodes will still have the lease.
     """
-    # Use the most common fencing token. A node on which the lease was just restored may still have
-    # a token that it generated itself.
+    # Use the most common fencing token. A node whose copy of the lease was just restored may not
+    # have received the quorum's fencing token yet.
     fencing_token, node_count = Counter(record.fencing_token for record in records).most_common(1)[
         0
     ]
@@ -159,7 +159,7 @@ def describe_node_status(vote: LockSnapshot | Exception) -> str:
 
 @dataclass(frozen=True, slots=True)
 class RedisServer:
-    """A Redis server or cluster, as needed for listing locks and running diagnostics.
+    """The connection details of a server or cluster, for listing locks and diagnostics.
 
     Attributes:
         label: The address to show in errors, without credentials.
@@ -189,7 +189,7 @@ async def scan_names(
     for server in servers:
         errors = await scan.scan_server(server)
         node_errors |= {node: error for node, error in errors.items() if error}
-        # A cluster counts as failed only if all of its primaries do.
+        # The scan of a cluster fails only if it failed on every primary.
         if all(errors.values()):
             server_errors[server.label] = "; ".join(errors.values())
         if 2 * sum(map(bool, server_errors.values())) >= len(server_errors):

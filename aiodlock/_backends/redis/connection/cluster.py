@@ -191,8 +191,8 @@ class ClusterRouter:
     async def _fetch_slots(self) -> Exception | None:
         """Load the slot map from the cluster, and return the error if that fails.
 
-        The error is returned instead of raised, because every caller may have stopped waiting for
-        this task.
+        The error is returned instead of raised, because there may be no caller left to retrieve it
+        from this task.
         """
         try:
             async with asyncio.timeout(self._request_timeout):

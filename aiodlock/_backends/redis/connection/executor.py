@@ -39,8 +39,8 @@ from .protocol import (
 from .router import ConnectionRouter
 
 _RETRY_DELAY_S: Final = 0.05
-# The maximum number of calls that may wait to borrow a separate connection. They take turns, so any
-# further calls would time out before their turn came.
+# The maximum number of calls that may wait to borrow a connection from the pool. Only one call
+# borrows at a time, so calls beyond this limit would time out while waiting.
 _MAX_BORROWERS: Final = 100
 _SKIPPED_ERROR: Final = TransientError("the request is no longer needed")
 # The permission check is always sent with EVAL, to verify that the user may run that command. Other
@@ -128,12 +128,13 @@ class ScriptExecutor:
             await asyncio.sleep(_RETRY_DELAY_S)
 
     def try_submit(self, call: ScriptCall, deadline: float) -> asyncio.Future[Any] | None:
-        """Submit `call` without waiting, and return a future for the reply or the error.
+        """Submit `call` without waiting, and return a future for its reply.
 
-        If the request fails, the future returns the exception as its result instead of raising it.
+        If the request fails, the exception becomes the future's result instead of being raised.
 
-        Return None if the call cannot be sent immediately, because the shared connection is not
-        open, is unresponsive or still needs a permission check. The caller must then use `execute`.
+        Return None if the call cannot be sent immediately, in which case the caller must use
+        `execute`. This happens if the multiplexer is disconnected or unresponsive, or if the Redis
+        user's permissions have not been checked yet.
         """
         multiplexer = self._router.get_multiplexer(call.key)
         if (
@@ -145,7 +146,7 @@ class ScriptExecutor:
         return multiplexer.submit(call, deadline, self._start_hedged_request)
 
     async def _connect_and_submit(self, call: ScriptCall, deadline: float) -> Any:
-        """Connect and check permissions if necessary, then return the reply or the error."""
+        """Send `call` and return the reply or error. Connect and check permissions if needed."""
         multiplexer = await self._ensure_multiplexer(call, deadline)
         if call.acquires_lock and not multiplexer.permissions_verified:
             await self._check_permissions(call, deadline)
@@ -166,7 +167,7 @@ class ScriptExecutor:
             return self._router.get_multiplexer(call.key) or await self._router.ensure_multiplexer(
                 call.key, timeout
             )
-        # A TransientError is not caught here, because it is already an aiodlock exception.
+        # Translate only redis-py and socket errors. A TransientError needs no translation.
         except CLIENT_ERRORS as error:
             raise translate_error(error, call.name) from error
 
@@ -175,9 +176,9 @@ class ScriptExecutor:
     ) -> Any:
         """Try `call` on a separate connection, using at most half of the remaining time.
 
-        Return None if there is no reply. The caller then tries the shared connection after all.
-        That can still succeed, for example if the shared connection is only slow and the pool had
-        no spare connection.
+        Return None if there is no reply, so that the caller falls back to the multiplexer. The
+        fallback can still succeed, for example if the pool had no spare connection and the
+        multiplexer's connection is only slow.
         """
         if not call.can_hedge or self._borrower_count >= _MAX_BORROWERS:
             return None
@@ -323,7 +324,10 @@ async def _execute_on_connection(
     redirect: AskError | None,
     router: ConnectionRouter,
 ) -> Any:
-    """Send `call` on `borrowed` and return the reply. Send ASKING first after an ASK redirect."""
+    """Send `call` on a borrowed connection, and return the reply.
+
+    If the call follows a Redis Cluster ASK redirect, send the ASKING command first.
+    """
     asking = pack_command("ASKING") if redirect and not isinstance(redirect, MovedError) else b""
 
     async def exchange(*, use_eval: bool) -> Any:

@@ -54,7 +54,8 @@ class Multiplexer(asyncio.Protocol):
     ) -> None:
         self.connection_id = borrowed.connection_id
         self.has_replied = False
-        # The error, if an error reply or a malformed reply caused the connection to be closed.
+        # The error that closed the connection, if the cause was an error reply or a malformed
+        # reply.
         self.fatal_error: Exception | None = None
         # True once the user's permissions have been checked on this server.
         self.permissions_verified = False
@@ -92,9 +93,9 @@ class Multiplexer(asyncio.Protocol):
     ) -> asyncio.Future[Any]:
         """Queue `call` for sending, and return a future whose result is the reply or the error.
 
-        If the server has sent no reply at all by halfway to `deadline`, and `call.can_hedge` is
-        true, `on_overdue` is called once. That callback can send the call again on another
-        connection, and pass the reply to `call.resolve`.
+        `on_overdue` is called once if the connection has received nothing by the time half of the
+        call's timeout has passed. The callback can then resend the call on another connection and
+        pass the reply to `call.resolve`. The callback is used only if `call.can_hedge` is true.
         """
         if call.future is not None:
             call = call.copy_for_retry()
@@ -211,18 +212,17 @@ class Multiplexer(asyncio.Protocol):
         caller.
         """
         if isinstance(reply, NoScriptError) and not call.uses_eval:
-            # Send the call again only if its caller is still waiting. A caller that gave up may
-            # already have sent a release, and an acquire request must not arrive after that
-            # release.
+            # Resend the call only if its caller is still waiting. A caller that gave up may already
+            # have released the lock, and a resent acquire request would take the lock again.
             if call.is_awaited:
                 self._resend_with_script(call)
             return True
         if isinstance(reply, Exception) and not _requires_reconnect(reply):
             return False
-        # Close the connection. After an authentication error or a failover, only a new connection
-        # can use the new credentials or reach the new primary. After a malformed reply, later
-        # replies cannot be trusted, because a proxy may have mixed them up. All other pending calls
-        # fail too, although the server may have run them.
+        # The connection is no longer usable. An authentication error or a failover requires a new
+        # connection, and a malformed reply suggests that a proxy has mixed up the replies. Closing
+        # the connection also fails all other pending calls, even though the server may have run
+        # them.
         connection_error = (
             _make_connection_error(reply)
             if isinstance(reply, Exception)
@@ -244,11 +244,10 @@ class Multiplexer(asyncio.Protocol):
         self._enqueue(call, call.encode_request(self.connection_id, use_eval=call.uses_eval))
 
     def _schedule_timer(self, when: float) -> None:
-        """Set the timer that all requests share to fire at `when`."""
+        """Schedule the next timeout check for `when`, replacing any check already scheduled."""
         if self._timer is not None:
             self._timer.cancel()
-        # Keep the time in an attribute, because uvloop's timer handle does not expose a time that
-        # has already passed.
+        # Store the due time, because uvloop's timer handle cannot report a time in the past.
         self._timer_due_at = when
         self._timer = self._loop.call_at(when, self._on_timer)
 

@@ -146,12 +146,12 @@ class BorrowedConnection:
         """
         if str(self.connection.protocol) != "2":
             await self.send(pack_command("HELLO", "2"))
-            # Skip replies until the reply to HELLO arrives. redis-py before 6.2 mistakes push
-            # messages for replies, even during login, so replies to earlier commands may still be
-            # unread. The caller's timeout limits how long this loop runs.
+            # Skip any unread replies that precede the reply to HELLO. These can exist because
+            # redis-py before 6.2 mistakes push messages for replies, even during login. The
+            # caller's timeout limits how long this loop runs.
             while not _is_resp2_hello_reply(reply := await self.read()):
-                # Give up on the connection after any error. The error may have been caused by a
-                # partly read push message, in which case it is unknown where the next reply starts.
+                # Treat any error as fatal to the connection. If the error came from a partly read
+                # push message, the start of the next reply cannot be found.
                 if isinstance(reply, Exception):
                     raise (
                         reply
@@ -246,13 +246,13 @@ class ScriptCall:
     Such a duplicate is called a hedged request.
     """
     acquires_lock = False
-    """Whether the call can acquire a lock. If so, the user's permissions are checked first."""
+    """Whether the call can acquire a lock. Such a call requires a prior permission check."""
 
     # The remaining attributes describe the current attempt. The multiplexer sets them.
     future: asyncio.Future[Any] | None = None
     uses_eval = False  # True if the call was sent again with EVAL after a NOSCRIPT error.
-    # The reply to a duplicate of this request on a second connection, if that reply is ambiguous
-    # without the original's reply. It is used only if the original request gets no reply.
+    # A reply to use if the original request is never answered. This is set when a duplicate request
+    # on a second connection gets an ambiguous reply (see `is_hedged_reply_final`).
     fallback: object = None
     on_overdue: Callable[[Any], None] | None = None
     started_at = 0.0
@@ -260,7 +260,7 @@ class ScriptCall:
     deadline = 0.0
 
     def copy_for_retry(self) -> Self:
-        """Copy this call for a retry, because the previous attempt may still be pending."""
+        """Return a copy of this call to retry with, because the original may still be pending."""
         copied = copy.copy(self)
         copied.uses_eval, copied.fallback, copied.on_overdue = False, None, None
         return copied
@@ -271,7 +271,7 @@ class ScriptCall:
         return self.future is not None and not self.future.done()
 
     def resolve(self, reply: object) -> None:
-        """Pass `reply` to the waiting caller, unless the call has a result or was cancelled."""
+        """Pass `reply` to the caller. Do nothing if the call is already done or cancelled."""
         if self.future is not None and not self.future.done():
             self.future.set_result(reply)
 
@@ -305,18 +305,19 @@ class ScriptCall:
         return None
 
     def is_hedged_reply_final(self, reply: Any) -> bool:
-        """Return whether the reply to a duplicate request can be used as the call's result.
+        """Return whether the reply to a hedged request can be used as the call's result.
 
-        A duplicate is sent on a second connection when the original request is slow. If this method
-        returns False, the caller keeps waiting for the reply to the original request.
+        A hedged request is a duplicate that is sent on a second connection when the original
+        request is slow. If this method returns False, the caller keeps waiting for the original
+        request's reply.
         """
         return True
 
     def on_sent(self, connection_id: int) -> None:
-        """Record that an attempt is being sent on the given connection."""
+        """Record that the call is being sent on the given connection."""
 
     def on_reply(self, connection_id: int, reply: Any) -> None:
-        """Record the reply to an attempt. Called even if the caller is no longer waiting."""
+        """Handle a reply from the server. This is called even if the caller has stopped waiting."""
 
 
 class SimpleScriptCall(ScriptCall):
@@ -351,7 +352,10 @@ def pack_command(*args: str) -> bytes:
 
 
 def decode_text(reply: bytes | str) -> str:
-    """Decode a reply to text. `pack_args` restores the exact bytes, even if they are not UTF-8."""
+    """Decode a reply to text.
+
+    Bytes that are not valid UTF-8 are preserved, so that `pack_args` can encode them again.
+    """
     return reply if isinstance(reply, str) else reply.decode(errors="surrogateescape")
 
 
@@ -427,7 +431,10 @@ def make_timeout_error(subject: str, previous_error: Exception | None) -> Transi
 
 
 def copy_error(error: LockError | TransientError, name: str) -> LockError | TransientError:
-    """Return a copy of `error` for the lock `name`, when one error affects several callers."""
+    """Return a copy of `error` that refers to the lock `name`.
+
+    Use this when one failure must be reported to several callers.
+    """
     copied: LockError | TransientError
     if isinstance(error, LockError):
         copied = type(error)(str(error), name=name)

@@ -1,4 +1,4 @@
-"""The Pub/Sub subscription through which a client learns that a waiter should wake up."""
+"""The Pub/Sub subscription that a client uses to wake its waiters."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ _log = logging.getLogger("aiodlock")
 
 _MIN_RETRY_DELAY_S: Final = 0.05
 _MAX_RETRY_DELAY_S: Final = 5.0
-# When the client replaces its subscription on purpose, limit the failure count to this value. This
-# keeps the delay before reconnecting to at most 0.2 s, which allows about 5 connections per second.
+# The cap on the backoff steps when the client resubscribes on purpose rather than after a failure.
+# Two steps keep the delay to at most 0.2 s, which allows about 5 connections per second.
 _MAX_RESUBSCRIBE_BACKOFF_STEPS: Final = 2
 # Let other tasks run after this many messages. Any client can publish to the channel, so a flood of
 # messages could otherwise block the event loop.
@@ -52,8 +52,7 @@ class Subscriber:
         is_needed: Callable[[], bool],
     ) -> None:
         self.is_subscribed = False
-        # True while a subscription is active or being set up, unless `resubscribe` has been called
-        # to replace it.
+        # True while a subscription is active or being set up. `resubscribe` resets this to False.
         self.is_current = False
         self._get_source = get_source
         self._channel = channel
@@ -106,9 +105,9 @@ class Subscriber:
         await cancel_and_wait(self._ping_task, self._task)
 
     async def _run(self) -> None:
-        """Subscribe, and subscribe again whenever the connection ends while it is still needed.
+        """Keep the subscription open while it is needed, reconnecting if the connection ends.
 
-        The delay between attempts grows up to `_MAX_RETRY_DELAY_S`.
+        Reconnection attempts back off, up to `_MAX_RETRY_DELAY_S`.
         """
         loop = asyncio.get_running_loop()
         while self._is_needed():

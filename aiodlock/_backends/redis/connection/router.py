@@ -50,7 +50,7 @@ class ConnectionRouter(Protocol):
         """Return a source of connections to the target node of a MOVED or ASK redirect."""
 
     def report_node_failure(self, key: str) -> None:
-        """Look for a new primary for `key`, because the current one reported CLUSTERDOWN."""
+        """Report that the node for `key` returned CLUSTERDOWN, so a new primary must be found."""
 
     async def verify_primary(self, borrowed: BorrowedConnection) -> None:
         """Raise redis-py's `ConnectionError` if `borrowed` no longer leads to the primary."""
@@ -58,9 +58,9 @@ class ConnectionRouter(Protocol):
     async def get_pubsub_source(self, timeout: float) -> ConnectionSource:
         """Return the source of the Pub/Sub connection. This is called for each new subscription.
 
-        A router with a single primary must open its request connection first. Otherwise, the
-        address could move to another server between the two connections. The client would then
-        subscribe on the old server but send its requests to the new one.
+        If there is a single primary, the router must open the connection for requests before the
+        one for Pub/Sub. In the opposite order, a failover between the two steps would leave the
+        client subscribed to the old server while it sends requests to the new one.
         """
 
     async def aclose(self) -> None:
@@ -141,14 +141,14 @@ class PrimaryRouter:
             await asyncio.wait(tuple(self._close_tasks))
 
     async def _connect(self) -> BaseException | None:
-        """Open the shared connection, and return the error if that fails.
+        """Open the multiplexer's connection, and return the error if that fails.
 
-        The error is returned instead of raised, because every caller may have stopped waiting for
-        this task.
+        The error is returned instead of raised, because there may be no caller left to retrieve it
+        from this task.
 
-        After a failure, this method waits before it connects, and the delay applies to all callers
-        together. If each caller only had its own delay, thousands of waiters would flood a
-        restarting server with connection attempts.
+        After a failed attempt, this method backs off before reconnecting. One delay applies to all
+        callers, so that thousands of waiters do not flood a restarting server with connection
+        attempts.
         """
         try:
             if self._failure_count:

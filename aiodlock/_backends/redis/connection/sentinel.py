@@ -1,13 +1,14 @@
 """Keep track of the current primary by asking Redis Sentinel.
 
-After a failover, the old primary keeps accepting writes until it is demoted to a replica. That
-takes about 10 s after a planned failover, and does not happen for as long as a network partition
-lasts. redis-py does not notice, because it asks the Sentinels only when it connects.
+After a failover, the old primary keeps accepting writes until it is demoted to a replica. Demotion
+takes about 10 s after a planned failover. During a network partition, it is delayed until the
+partition ends. redis-py does not notice the failover, because it queries the Sentinels only when it
+connects.
 
-This module therefore asks the Sentinels regularly, which is called a check. A reply from the server
-is accepted only if a recent check found no other primary. The check must have started at most
-`_MAX_CHECK_AGE_S` before the reply arrived. If no Sentinel responds, the client keeps using the
-last known primary.
+This module therefore checks the primary's address with the Sentinels regularly. A reply from the
+server is accepted only if a recent check found no other primary. The check must have started at
+most `_MAX_CHECK_AGE_S` before the reply arrived. If no Sentinel responds, the client keeps using
+the last known primary.
 """
 
 from __future__ import annotations
@@ -38,12 +39,12 @@ _POLL_INTERVAL_S: Final = 0.5
 _CHECK_TIMEOUT_S: Final = 0.5
 _QUERY_TIMEOUT_S: Final = 2.0
 _TICK_S: Final = 0.02
-# How long the answer from the Sentinels is trusted. The value must be below the 2 s within which
-# the documentation says that a failover is noticed. It must also be longer than two checks that
-# both time out, plus the pause between them.
+# How long the primary's address is trusted after a check with the Sentinels. The documentation
+# promises that a failover is noticed within 2 s, so this value must be lower than that. It must
+# also exceed the time for two timed-out checks plus the interval between them.
 _MAX_CHECK_AGE_S: Final = 1.75
-# How long to remember the last answer from a Sentinel that has become unreachable. While only a
-# minority of the Sentinels is reachable, a remembered answer can outweigh theirs.
+# How long to remember the last report from a Sentinel that has become unreachable. If only a
+# minority of the Sentinels is reachable, a remembered report can override what they report.
 _REPORT_TTL_S: Final = 60.0
 _PRIMARY_REPLACED_MESSAGE: Final = "the Sentinels reported a new primary"
 
@@ -111,7 +112,7 @@ class SentinelMonitor:
         self._has_warned = False
 
     def is_fresh_at(self, instant: float) -> bool:
-        """Return whether the Sentinels' last answer is still recent enough at time `instant`."""
+        """Return whether the last check is less than `_MAX_CHECK_AGE_S` old at time `instant`."""
         return instant - self._checked_at < _MAX_CHECK_AGE_S
 
     def is_primary(self, connection: Connection) -> bool:
@@ -142,8 +143,8 @@ class SentinelMonitor:
         called_at = clock.now()
         if self.address is None or not self.is_fresh_at(called_at):
             await asyncio.wait((self.start_primary_check(),))
-        # The query that this call waited for had started too long ago to be trusted, so start
-        # another.
+        # The check above may have been running since long before this call, in which case its
+        # result is already stale. Run a new check if so.
         if not self.is_fresh_at(called_at):
             await asyncio.wait((self.start_primary_check(),))
         if self.address is None:
@@ -175,7 +176,7 @@ class SentinelMonitor:
         self._warn_if_unreachable()
 
     async def _query_majority(self, started_at: float) -> None:
-        """Query each Sentinel once, until a majority has reported or all queries have finished."""
+        """Query every Sentinel, and wait until a majority has reported or all queries end."""
         unqueried = list(self._manager.sentinels)
         while True:
             unqueried = [sentinel for sentinel in unqueried if not self._start_query(sentinel)]
@@ -214,14 +215,14 @@ class SentinelMonitor:
         if state is None:
             raise MasterNotFoundError("unknown service name")
         if "failover_in_progress" in state["flags"]:
-            # During a failover, the Sentinel that leads it still lists the old primary's address,
-            # but with the new configuration epoch. Ask for the current address explicitly.
+            # The Sentinel that is running a failover lists the old primary's address together with
+            # the new configuration epoch. Ask it for the current address explicitly.
             host, port = await sentinel.execute_command(
                 "SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._service
             )
             state |= {"ip": decode_text(host), "port": int(port)}
-        # Clear the flags that mark the primary as down, because redis-py would reject the answer.
-        # Even if the new primary is down, the client must stop using the old one.
+        # redis-py ignores a primary that is marked as down, so clear those flags. The client must
+        # stop using the old primary even if the new one is down.
         state |= {"is_sdown": False, "is_odown": False}
         # Pass the saved reply through redis-py's own `discover_master`. This keeps the
         # `min_other_sentinels` and `force_master_ip` options working, as well as subclasses that
@@ -245,10 +246,13 @@ class SentinelMonitor:
             )
 
     def _discard_stale_reports(self, started_at: float) -> None:
-        """Discard old answers, and those of failed Sentinels if a majority has just responded.
+        """Discard expired Sentinel reports.
 
-        Configuration epochs start again from zero when a service is set up anew. An old answer with
-        a high epoch would otherwise outweigh the new answers forever.
+        If a majority of the Sentinels has just responded, also discard the reports of the Sentinels
+        whose last query failed.
+
+        Configuration epochs restart at zero when a service is recreated. An old report with a high
+        epoch would otherwise override the new reports forever.
         """
         has_majority = self._has_majority_reported(since=started_at)
         self._reports = {
@@ -400,10 +404,10 @@ _monitors: Final[weakref.WeakKeyDictionary[object, SentinelMonitor]] = weakref.W
 
 @asynccontextmanager
 async def borrow_primary_connection(client: Redis) -> AsyncIterator[Connection]:
-    """Borrow a connection to the current primary, asking the Sentinels when necessary.
+    """Borrow a connection to the current primary, querying the Sentinels on demand.
 
-    This function is for objects that have no `aclose` method. They cannot poll the Sentinels in a
-    background task, because nothing would stop that task.
+    Use this function in classes that have no `aclose` method. Such a class cannot poll the
+    Sentinels in a background task, because nothing would stop the task.
 
     Raises:
         redis.ConnectionError: The primary is unreachable, or was replaced before the block ended.

@@ -20,7 +20,8 @@ if not value or string.sub(value, 1, #owner_prefix) ~= owner_prefix then
   return {0, value}
 end
 
--- Write only values that change, because a server that is out of memory rejects every SET.
+-- Skip unnecessary writes, so that an extension still succeeds on a server that is out of memory
+-- and rejects every SET.
 if ARGV[3] ~= '0' then
   -- The fence key stores the last fencing token for one day (86400 s). Its value must never
   -- decrease.

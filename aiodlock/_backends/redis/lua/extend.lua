@@ -10,8 +10,9 @@
 -- ARGV[n + 1]  expected value of KEYS[n]: "<owner token>/<fencing token>"
 --
 -- Returns a flat list with two items per lock:
---   1, remaining ms                  Extended.
---   0, lock value, nil or an error   Not held by the caller, or not readable. Nothing was changed.
+--   1, remaining ms       Extended.
+--   0, lock value or nil  The caller does not hold the lock. Nothing was changed.
+--   0, error              The key could not be read. Nothing was changed.
 
 local ttl_ms = tonumber(ARGV[1])
 local reply = {}

@@ -98,8 +98,8 @@ for _ = 1, 50 do
 end
 
 redis.call('DEL', KEYS[1])
--- If the queue is not empty, the next waiter that polls will finish the hand-off. Wake the newest
--- waiter so that it polls now, because it is the least likely to have crashed.
+-- If waiters remain, one of them must poll for the lock to be granted. Wake the newest waiter,
+-- because it is the least likely to have crashed.
 local newest = redis.call('ZRANGE', KEYS[3], -1, -1)[1]
 if newest then
   local client_id = string.match(newest, '^[^:]*:([^:]*)')

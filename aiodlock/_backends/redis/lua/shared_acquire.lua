@@ -2,10 +2,9 @@
 -- waiters, or keep the caller's existing queue entry from expiring. The script is safe to run more
 -- than once.
 --
--- Each owner token ends in a suffix that says how many holders its owner allows at once: any number
--- for "r" (a reader), one for "w" (a writer), and N for "s<N>" (a semaphore with N permits). The
--- caller gets the lock if the new number of holders is allowed by the caller and by every current
--- holder.
+-- The suffix of each owner token sets a limit on the number of simultaneous holders: unlimited for
+-- "r" (a reader), 1 for "w" (a writer), and N for "s<N>" (a semaphore with N permits). The caller
+-- gets the lock if adding it exceeds neither its own limit nor the limit of any current holder.
 --
 -- KEYS[1]     lock (zset): owner tokens of the holders, scored by expiry time in ms
 -- KEYS[2..4]  fence, queue and alive, as in acquire.lua

@@ -12,8 +12,8 @@ if first_holder and not string.match(first_holder, ':%d+[rws]%d*$') then
   return redis.error_reply('WRONGTYPE The key holds other data')
 end
 
--- Scripts block the server, so remove at most 50 expired holders per call. `is_truncated` is true
--- if this call hit that limit, or the limit in admit_waiters(), and may have left work undone.
+-- Scripts block the server, so remove at most 50 expired holders per call. `is_truncated` records
+-- that work may remain, because this limit or the one in admit_waiters() was reached.
 local expired = redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', now_ms, 'LIMIT', 0, 50)
 local is_truncated = #expired == 50
 for _, member in ipairs(expired) do
@@ -23,8 +23,9 @@ end
 
 local is_semaphore = string.match(token, ':%d+s%d+$') ~= nil
 
--- Return the maximum number of simultaneous holders that the owner token `member` allows, counting
--- `member` itself. Return 0 if `member` is for a different type of lock than the caller's token.
+-- Return the holder limit encoded in the owner token `member`: 1 for a writer, unlimited for a
+-- reader, or the number of permits for a semaphore. Return 0 if `member` and the caller use
+-- different types of lock.
 local function max_holders_for(member)
   local kind, permits = string.match(member, '([rws])(%d*)$', -11)
   if not kind or (kind == 's') ~= is_semaphore then
@@ -46,8 +47,8 @@ if holder_count == 0 then
   redis.call('DEL', KEYS[5])
 end
 
--- `strictest` is the holder that allows the fewest simultaneous holders, and `max_holders` is the
--- number that it allows.
+-- Each holder sets a limit on the number of simultaneous holders (see max_holders_for). The lowest
+-- limit applies. `max_holders` is that limit, and `strictest` is the holder that set it.
 local strictest, max_holders = nil, math.huge
 
 local function recompute_limit()
@@ -62,13 +63,13 @@ local function recompute_limit()
   end
 end
 
--- Finding the strictest holder (the one that allows the fewest holders) requires reading all
--- holders. To avoid that, a semaphore with more than 10 holders caches the answer in `grants`, as
--- the member "<" followed by the owner token.
+-- Holders of a semaphore may disagree about its number of permits, and the lowest number applies.
+-- Finding it requires reading every holder. A semaphore with more than 10 holders therefore caches
+-- the holder with the lowest limit in `grants`, as the entry "<" followed by the owner token.
 --
--- The score of that member is the last fencing token, negated. The cache is valid only while the
--- score still matches. This detects a holder that was added without updating the cache, for example
--- by another version of this script.
+-- The entry's score is the last fencing token, negated. If the score no longer matches, the cache
+-- is ignored, because a holder was added without updating it (for example, by another version of
+-- this script).
 local cache_entry = is_semaphore and holder_count > 10
   and redis.call('ZRANGE', KEYS[5], 0, 0, 'WITHSCORES') or {}
 local uses_cache = cache_entry[1] and tonumber(cache_entry[2]) == -last_fencing_token
@@ -173,8 +174,8 @@ local function admit_waiters()
   is_truncated = true
 end
 
--- If this call stopped early, the next waiter that polls will finish the work. Wake the newest
--- waiter so that it polls now, because it is the least likely to have crashed.
+-- If this call reached its work limit, a waiter must poll to process the rest of the queue. Wake
+-- the newest waiter, because it is the least likely to have crashed.
 local function wake_newest_if_truncated()
   local newest = is_truncated and redis.call('ZRANGE', KEYS[3], -1, -1)[1]
   if newest then
@@ -182,9 +183,9 @@ local function wake_newest_if_truncated()
   end
 end
 
--- Save the last fencing token, and cache the holder that allows the fewest holders. Then extend the
--- TTLs of the `lock` and `grants` keys, so that the keys last as long as the longest new lease. The
--- TTLs are never shortened.
+-- Save the last fencing token, and update the cached limit on the number of holders. Then extend
+-- the TTLs of the `lock` and `grants` keys to cover the longest new lease. The TTLs are never
+-- shortened.
 local function commit_grants()
   local is_cache_stale = max_ttl_ms > 0 or (cache_entry[1] and not uses_cache)
   if is_cache_stale and holder_count > 10

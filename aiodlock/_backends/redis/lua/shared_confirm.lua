@@ -20,7 +20,8 @@ local time = redis.call('TIME')
 local now_ms = time[1] * 1000 + math.floor(time[2] / 1000)
 
 if not expires_at_ms or tonumber(expires_at_ms) <= now_ms or not stored_fencing_str then
-  -- Clean up now, because the client will not send a release to a node that lacks the lease.
+  -- Remove the caller's leftover `grants` entries now, because the client sends no release to a
+  -- node that does not have the lease.
   redis.call('ZREM', KEYS[3], ARGV[1], '+' .. ARGV[1])
   return {0}
 end

@@ -67,7 +67,7 @@ elseif stored_fencing_str and was_owned == 1 and tonumber(expires_at_ms) > now_m
 else
   was_owned = 0
 end
--- shared_admit.lua refers to these variables, but only needs their values when acquiring.
+-- shared_admit.lua requires these variables, but their values matter only when acquiring a lock.
 local ttl_ms, is_downgraded = nil, false
 
 -- include shared_admit

@@ -72,8 +72,8 @@ _NodeReply: TypeAlias = "list[Any] | LockError | TransientError"
 
 # The time to wait before retrying a vote that failed.
 _RETRY_DELAY_S: Final = 0.05
-# A vote normally gets half of the remaining time, to leave time for a retry. If less time than this
-# remains, the vote gets all of it.
+# A voting round normally uses half of the remaining timeout, to leave time for a retry. If fewer
+# than this many seconds remain, the round uses all of them.
 _MIN_SPLIT_TIMEOUT_S: Final = 0.3
 # The minimum timeout for the second round of an acquisition, which stores the fencing token. The
 # minimum applies even if the event loop was blocked and the first round used up all the time.
@@ -122,7 +122,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             for label, router_factory in nodes.items()
         ]
         self._is_first_acquire = True
-        # An error message that is set if two of the node addresses turn out to be the same server.
+        # The error message to report if two node addresses point to the same server.
         self._duplicate_node_message = ""
 
     async def acquire(
@@ -143,8 +143,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         )
         acquisition.needs_release = True
         sent_at = clock.now()
-        # The client's first acquisition waits for replies from all nodes, not just a majority. This
-        # detects whether two of the addresses lead to the same server.
+        # On the client's first acquisition, wait for all nodes instead of just a majority, in order
+        # to detect two addresses that point to the same server.
         first_round: VotingRound[Granted | Refused] = VotingRound(
             len(self._nodes), timeout, wait_for_all=self._is_first_acquire
         )
@@ -197,11 +197,10 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     async def _extend_one(
         self, lease: LeaseRef[QuorumContender], ttl_ms: int, timeout: float
     ) -> float | NotOwned | LockError | TransientError:
-        """Extend the lease on a majority, then restore it on the nodes that lost it.
+        """Extend the lease on a majority of the nodes, then restore it on nodes that lost it.
 
-        A node on which the lease is restored counts toward the majority only from the next
-        extension on. If no majority confirms the lease, nothing is restored, because another client
-        may have held the lock in the meantime.
+        Restored nodes do not count toward the majority until the next extension. If the extension
+        fails, nothing is restored, because another client may have held the lock in the meantime.
         """
         contender = lease.acquisition.get_backend_state()
         if self._duplicate_node_message:
@@ -283,8 +282,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         # A node may report that it has no lease because an earlier attempt of this release has
         # already removed the lease.
         was_retried = was_released or any(released.was_retried for released in rejections)
-        # If the nodes disagree and neither answer has a majority, report success. Such a result
-        # does not show that the lease was lost.
+        # Report failure only if the replies prove that no majority had the lease. An undecided vote
+        # counts as success.
         return Released(outcome != "no", current_value, was_retried)
 
     async def downgrade(
@@ -292,8 +291,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     ) -> NotOwned | None:
         """Downgrade a write lock to a read lock on a majority of the nodes.
 
-        Other readers may acquire the lock before this method returns. A reader can form its
-        majority from the nodes that are already downgraded and the nodes on which the lock is free.
+        Other readers may acquire the lock before this method returns. A reader needs only a
+        majority of the nodes, and is accepted by any node where the lock is free or already
+        downgraded.
         """
         contender = acquisition.get_backend_state()
         for node_state in contender.node_states:
@@ -304,9 +304,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     async def inspect(
         self, name: str, *, timeout: float, include_waiters: bool = False
     ) -> LockSnapshot:
-        """Return the state of the lock that a majority of the nodes agree on.
+        """Return the lock's state as reported by a majority of the nodes.
 
-        If the result depends on nodes that did not reply, retry for up to `timeout` seconds.
+        If too few nodes reply to determine the state, retry for up to `timeout` seconds.
         """
         call = InspectCall(name, self._context.get_keys(name))
         # Do not repeat the request on a second connection if a node is unresponsive.
@@ -409,9 +409,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 self._send_fencing_token_to_late_node(contender, index)
             if round_ is None:
                 return
-            # The client sends this owner token to each node only once. If a server replies that the
-            # token already holds the lock, the server must have received the request twice, so it
-            # is listed under two addresses.
+            # Each node is sent this request only once. If a server replies that the caller already
+            # holds the lock, it received the request twice, so it must be listed under two
+            # addresses.
             is_duplicate = isinstance(result, Granted) and bool(reply[3])
             if is_duplicate:
                 label = self._nodes[index].label
@@ -430,10 +430,10 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     async def _confirm_lease(
         self, contender: QuorumContender, ttl_ms: int, *, timeout: float, repair: bool = False
     ) -> float | NotOwned:
-        """Extend the lease and store its fencing token on a majority. Return the new deadline.
+        """Extend the lease and store its fencing token on a majority of the nodes.
 
-        A slow node may reply that it lacks the lease after a majority has already confirmed it. If
-        `repair` is true, the lease is then restored on that node immediately.
+        Return the new deadline. If `repair` is true and a slow node reports the lease as missing
+        after the vote has succeeded, restore the lease on that node immediately.
         """
         sent_at = clock.now()
         round_: VotingRound[int | str | None] = VotingRound(len(self._nodes), timeout)
@@ -491,10 +491,10 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 repair_nodes()
 
     def _send_fencing_token_to_late_node(self, contender: QuorumContender, index: int) -> None:
-        """Send the quorum's fencing token to a node that granted the lock after the vote.
+        """Send the quorum's fencing token to a node that granted the lock after voting ended.
 
-        Until then, the node has a fencing token that it generated itself. The node counts toward
-        the majority again from the next vote on.
+        This replaces the fencing token that the node generated itself. The node can then count
+        toward the majority in later votes.
         """
         node_state, node = contender.node_states[index], self._nodes[index]
         if node_state.needs_release and contender.fencing_token and not contender.is_released:
@@ -528,11 +528,11 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     def _make_round_error(
         self, round_: VotingRound[Any], describe: Callable[[Any], str]
     ) -> LockError | TransientError:
-        """Return the error to raise when a vote ends with neither a yes nor a no.
+        """Return the error to raise for a vote that reached no decision.
 
-        If so many nodes reported the same permanent error (access denied, or wrong lock type) that
-        no majority is possible, return that error. Otherwise, return a `NoMajorityError` with the
-        status of every node.
+        This is normally a `NoMajorityError` that lists the status of every node. If one permanent
+        error (access denied or wrong lock type) occurred on enough nodes to prevent a majority,
+        return that error instead.
         """
         for error_class in (NotAllowedError, WrongLockTypeError):
             errors = [error for error in round_.errors.values() if isinstance(error, error_class)]
@@ -589,13 +589,13 @@ def _build_confirm_call(
 
 
 def _parse_owner_token(value: str | None) -> str | None:
-    """Return the owner token in a lock value. The fencing token can differ between nodes."""
+    """Return the owner token of a lock value, dropping the node-specific fencing token."""
     parsed = tokens.parse_lock_value(value or "")
     return parsed.owner_token if parsed else value
 
 
 def _pick_most_common_refusal(results: Iterable[Granted | Refused]) -> Refused:
-    """Return one of the refusals, choosing the holder that the most nodes reported."""
+    """Return a `Refused` result that names the holder reported by the most nodes."""
     refusals = [refusal for refusal in results if isinstance(refusal, Refused)]
     owner = _find_most_common(_parse_owner_token(refusal.value) for refusal in refusals)
     return next(refusal for refusal in refusals if _parse_owner_token(refusal.value) == owner)

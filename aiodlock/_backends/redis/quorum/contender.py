@@ -1,4 +1,4 @@
-"""Track the nodes of a quorum on which an acquisition may hold a lease."""
+"""Track which quorum nodes may have granted the lock to an acquisition."""
 
 from __future__ import annotations
 
@@ -55,12 +55,16 @@ class NodeState:
             self._acquire_future.cancel()
 
     def mark_lease_missing(self) -> None:
-        """Record that the node does not have the lease, unless an acquire request is pending."""
+        """Record that the node reported the lease as missing.
+
+        If an acquire request is still pending, the node may yet grant the lease, so it still needs
+        a release.
+        """
         self.needs_release = self.is_acquiring
 
 
 class QuorumContender:
-    """The state of one Redlock acquisition on every node, and its agreed fencing token."""
+    """The per-node state of one Redlock acquisition, and the quorum's fencing token."""
 
     def __init__(self, name: str, token: str, node_count: int, *, is_shared: bool) -> None:
         self.is_shared = is_shared

@@ -82,7 +82,7 @@ class QuorumNode:
 
     @property
     def skip_reason(self) -> LockError | TransientError:
-        """The error to report for this node when a vote leaves it out."""
+        """The error to report for this node when it is skipped in a vote."""
         if isinstance(self._last_error, NotAllowedError):
             return self._last_error
         return TransientError(f"skipped ({self._last_error})")
@@ -182,5 +182,5 @@ class QuorumNode:
 
 
 def is_caused_by_error_reply(error: LockError | TransientError) -> bool:
-    """Return whether the server replied with an error, meaning that the request had no effect."""
+    """Return whether `error` came from a Redis error reply, so the request had no effect."""
     return isinstance(error.__cause__, ResponseError)

@@ -7,8 +7,8 @@ from typing import Final, Generic, Literal, TypeVar
 
 _T = TypeVar("_T")
 
-# Once a majority of the nodes has replied, the other nodes get as much time again as the majority
-# took, plus this many seconds.
+# If a majority of the nodes replies after `t` seconds, wait at most another `t + _GRACE_S` seconds
+# for the remaining nodes.
 _GRACE_S: Final = 0.25
 
 # If a timer fires more than this many seconds late, the event loop was blocked. Replies may then
@@ -21,8 +21,7 @@ VoteOutcome = Literal["yes", "no", "unreachable", "undecided"]
 class VoteTally:
     """Counts the votes of the nodes for one request. This class performs no I/O.
 
-    `blocking_count` is the number of nodes that must vote no or fail to make a majority of yes
-    votes impossible.
+    A majority of yes votes becomes impossible once `blocking_count` nodes have failed or voted no.
     """
 
     def __init__(self, node_count: int) -> None:
@@ -71,15 +70,15 @@ class VoteTally:
 class VotingRound(Generic[_T]):
     """Collects votes until a majority agrees, a majority is impossible, or the time is up.
 
-    If a majority has replied but the outcome is still open, the remaining nodes get only a limited
-    extra time: as long again as the round has taken so far, plus `_GRACE_S`. This keeps one hung
-    node from slowing down every operation.
+    If a majority has replied after `t` seconds without deciding the outcome, the round waits at
+    most another `t + _GRACE_S` seconds. This grace period keeps one hung node from slowing down
+    every operation.
 
     Args:
         node_count: The number of nodes in the quorum.
         timeout: The maximum duration of the round, in seconds.
-        wait_for_all: Whether to wait that extra time for the remaining nodes even if the outcome is
-            already decided.
+        wait_for_all: Whether to wait out the grace period for the remaining nodes even if the
+            outcome is already decided.
     """
 
     def __init__(self, node_count: int, timeout: float, *, wait_for_all: bool = False) -> None:
@@ -130,7 +129,7 @@ class VotingRound(Generic[_T]):
         return self.tally.outcome
 
     def get_replies(self, *, is_yes: bool) -> dict[int, _T]:
-        """Return the replies of the nodes whose vote equals `is_yes`."""
+        """Return the replies of the nodes that voted yes, or no if `is_yes` is false."""
         return {node: self.replies[node] for node, vote in self.votes.items() if vote is is_yes}
 
     def _finish_or_shorten_round(self) -> None:
