@@ -102,8 +102,8 @@ class OtelObserver(Observer):
             "aiodlock.job.failures", "{run}", "Failed job runs, by error type."
         )
 
-    # Each callback updates spans before metrics, so that an exception from `name_attribute` cannot
-    # leave a span open.
+    # Each callback updates spans before metrics. Recording a metric calls the user's
+    # `name_attribute` function, and an exception from that function must not leave a span open.
 
     def waiting(self, event: LockEvent) -> None:
         self._wait_spans[event.acquisition] = self._tracer.start_span(
@@ -122,7 +122,7 @@ class OtelObserver(Observer):
 
     def not_acquired(self, event: NotAcquiredEvent) -> None:
         wait_span = self._wait_spans.pop(event.acquisition, None)
-        # Finding the lock held is not an error, because the caller may have expected it.
+        # Mark the span as failed only for real errors. It is normal for a lock to be busy.
         if wait_span is not None and event.outcome in ("unreachable", "error"):
             wait_span.set_attribute(_ERROR_ATTRIBUTE, type(event.error).__qualname__)
             wait_span.set_status(StatusCode.ERROR, str(event.error))

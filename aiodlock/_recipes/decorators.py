@@ -73,12 +73,13 @@ class NameTemplate:
                 converted = _FORMATTER.convert_field(value, conversion)
                 text = format(converted, (spec or "").format_map(bound.arguments))
                 name += self._render_field(index, value, text)
-        if has_memory_address(name) or "{" in name:  # A "{" may mean that a field is a set.
+        # Sets are formatted with braces, and the order of their elements varies between processes.
+        if has_memory_address(name) or "{" in name:
             self._reject_process_dependent_fields(name, bound.arguments)
         return name
 
     def _render_field(self, index: int, value: object, text: str) -> str:
-        """Return a field's text for use in the lock name. Subclasses can check or escape it."""
+        """Return `text` unchanged. Subclasses override this to validate or escape a field."""
         return text
 
     def _reject_process_dependent_fields(self, name: str, arguments: Mapping[str, Any]) -> None:
@@ -134,7 +135,7 @@ class NameTemplate:
 
 
 class OnceNameTemplate(NameTemplate):
-    """A name template for `once`, with extra checks that keep the names of calls distinct.
+    """A lock name template for `once`, with extra checks against name collisions.
 
     If two unrelated calls had the same name, one call would receive the other's cached result.
     """

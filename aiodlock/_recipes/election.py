@@ -86,7 +86,7 @@ class Term:
 
     @property
     def fencing_token(self) -> int:
-        """The term number, under the attribute name that `fence.claim()` expects.
+        """An alias of `number`, which lets you pass a `Term` to `fence.claim()`.
 
         Raises:
             RuntimeError: The client uses Redlock without fencing.

@@ -5,9 +5,9 @@ which is a period during which no instance can acquire the lock. The cooldown la
 run is due or, after a failure, until the run should be retried. The schedule is therefore stored on
 the server, so no instance has to stay alive or know about the others.
 
-The user's function (`work`) runs in its own task. This lets `JobRunner.run` distinguish an
-exception raised by `work`, even `CancelledError`, from its own cancellation by the caller or by the
-loss of the lease.
+The user's function (`work`) runs in its own task. This lets `JobRunner.run` tell two cases apart:
+`work` raised an exception (even `CancelledError`), or the job itself was cancelled by the caller or
+by the loss of the lease.
 """
 
 from __future__ import annotations
@@ -75,8 +75,8 @@ class JobRunner:
         self._retry = validate_retry(retry)
         self._max_hold = max_hold
         self._consecutive_failures = 0  # Only failures on this instance are counted.
-        # When the last cooldown that this instance requested ends. The time is remembered until the
-        # server is known to have stored the cooldown.
+        # The end time of the last cooldown that this instance requested. It is kept until the
+        # server confirms the cooldown, so that the request can be repeated if it was lost.
         self._pending_cooldown_until = -math.inf
         self._has_connected = self._has_warned = False
         self._has_succeeded = False  # Whether `work` succeeded in the current run.
@@ -110,8 +110,9 @@ class JobRunner:
     async def _acquire_and_run(self) -> None:
         """Acquire the lock and run `work` once.
 
-        If the cooldown after the previous run may not have reached the server and has not ended
-        yet, skip `work` and store that cooldown again.
+        The request that set the previous run's cooldown may have been lost. If the server never
+        confirmed that cooldown and it should still be in effect, set it again instead of running
+        `work`.
         """
         self._has_succeeded = False
         async with self._lock as lease:
@@ -143,9 +144,9 @@ class JobRunner:
         if refused.ttl_left is None or not tokens.is_cooldown(refused.value):
             return
         if clock.now() + refused.ttl_left + _TTL_ROUNDING_S >= self._pending_cooldown_until:
-            # The server has a cooldown that lasts at least as long as the one this instance
-            # requested, so there is no need to store it again. Either a retried release or another
-            # instance stored it.
+            # The lock is already in a cooldown that lasts at least as long as the one this instance
+            # requested, so the request does not need to be repeated. That cooldown was set by
+            # another instance, or by a retry of this instance's release.
             self._pending_cooldown_until = -math.inf
         is_too_long = refused.ttl_left > self._retry.maximum + COOLDOWN_TOLERANCE_S
         if self._every is None and is_too_long and not self._has_warned:
@@ -161,14 +162,14 @@ class JobRunner:
     async def _call_work(self, lease: Lease) -> None:
         await self._work(lease)
         if self._every is None and get_controller(lease).lost_reason is not None:
-            lease.check()  # Returning after losing the lease is not a success, so raise.
+            lease.check()  # Raise LeaseLostError, so that the run does not count as a success.
 
     async def _run_and_reschedule(self, lease: Lease) -> None:
         """Run `work` and schedule the next run. Never return while `work` is still running.
 
         If the caller cancels this method before `work` finishes, no cooldown is set, so another
-        instance can start immediately. If the lease is lost, the next run is delayed as it would be
-        after a failure.
+        instance can start immediately. If the lease is lost, the job backs off as if the run had
+        failed.
         """
         started_at, cancelled = clock.now(), None
         work_task = asyncio.create_task(self._call_work(lease), name=f"aiodlock job {lease.name!r}")
@@ -195,8 +196,8 @@ class JobRunner:
             self._schedule_next_run(controller, started_at, has_failed=error is not None)
             self._has_succeeded = error is None
         elif controller.lost_reason not in (None, LostReason.CLOSED):
-            # Delay the next run as after a failure. `work` may have caused the loss by blocking the
-            # event loop, and an immediate retry would lose the lease again.
+            # The lease was lost, so back off as if the run had failed. `work` may have caused the
+            # loss by blocking the event loop, and an immediate retry would lose the lease again.
             self._schedule_next_run(controller, started_at, has_failed=True)
         if cancelled is not None:
             raise cancelled
@@ -204,7 +205,7 @@ class JobRunner:
     def _schedule_next_run(
         self, controller: LeaseController, started_at: float, *, has_failed: bool
     ) -> None:
-        """Delay the next run until it is due or, after a failure, until the backoff ends."""
+        """Schedule the next run according to `every`, or to the retry backoff after a failure."""
         now = clock.now()
         next_run_at = math.inf if self._every is None else started_at + self._every
         if not has_failed or now - started_at > self._retry.maximum:

@@ -16,9 +16,8 @@ from .._core.lock import Lock, pop_entry_for_exiting_block
 from .._core.scope import LeaseScope, start_releases
 from .._core.tasks import can_await_during_exit
 
-# The timeout for each remaining lock after the earlier locks have used up `wait_timeout`. It is
-# just long enough for one attempt. Once the deadline is more than `LAST_ATTEMPT_TIMEOUT_S` in the
-# past, no further lock is attempted.
+# Once `wait_timeout` has been used up, each remaining lock gets this timeout, which allows a single
+# attempt. These attempts stop `LAST_ATTEMPT_TIMEOUT_S` after the deadline.
 _MIN_WAIT_TIMEOUT_S: Final = 0.001
 
 
@@ -83,8 +82,8 @@ class MultiLock:
                 scope, [get_controller(lease) for lease in leases.values()], error
             )
             raise
-        # Apply the `on_lost` option only after all locks are acquired. Until then, losing a lease
-        # must cancel the wait for the next lock regardless of that option.
+        # Apply the `on_lost` option only now that all locks are acquired. While acquiring, a lost
+        # lease must always cancel the wait for the next lock.
         for lease in leases.values():
             get_controller(lease).cancel_on_loss = self._cancel_on_loss
         self._entries.append((scope, multi_lease))
@@ -210,7 +209,7 @@ class MultiLease(Mapping[str, Lease]):
 
 
 async def _extend_leases_held_while_waiting(leases: Sequence[Lease]) -> None:
-    """Extend to their full TTL the leases that were held while waiting for a later lock."""
+    """Reset the TTL of each lease that was already held while the task waited for another lock."""
     waited_indexes = (
         index for index, lease in enumerate(leases) if get_controller(lease).has_waited
     )

@@ -31,8 +31,8 @@ ONCE_POLICY: Final = _OncePolicy()
 class OnceRunner:
     """Runs the calls of a function that is decorated with `once`, and caches their results.
 
-    A result is stored as `<fencing token><type> <output of dumps>`. The type is `s` if `dumps`
-    returned str and `b` if it returned bytes, so that `loads` can be given the same type.
+    A result is stored as `<fencing token><type tag> <output of dumps>`. The tag is `s` if `dumps`
+    returned a str, and `b` if it returned bytes. It ensures that `loads` receives the same type.
     """
 
     def __init__(
@@ -80,7 +80,10 @@ class OnceRunner:
             raise
 
     def _encode_and_verify(self, name: str, fencing_token: int, value: object) -> tuple[str, Any]:
-        """Return the text to store for `value`, and the result of loading that text again."""
+        """Encode `value` for storage, and check that it can be decoded.
+
+        Return the encoded text and the decoded value.
+        """
         try:
             stored = f"{fencing_token}{self._encode(value)}"
             result = self._decode(stored)  # Never cache a result that cannot be loaded.
@@ -93,7 +96,7 @@ class OnceRunner:
         return stored, result
 
     def _encode(self, result: object) -> str:
-        """Serialize `result` as text from which the exact output of `dumps` can be restored."""
+        """Serialize `result` with `dumps`, and return it as text with a str or bytes type tag."""
         dumped = self._dumps(result)
         if not isinstance(dumped, str | bytes):
             raise TypeError(f"'dumps' must return str or bytes; got {type(dumped).__qualname__}")

@@ -16,30 +16,32 @@ from .._core.tasks import get_current_task_or_none
 
 
 class ReentrantLease(Lease):
-    """A lease that is shared when one task acquires a reentrant lock several times.
+    """The lease of a reentrant lock. Each nested acquisition returns the same lease object.
 
-    The lease keeps a list with one entry per acquisition, and releases the lock when the last entry
-    is removed. On entry, an `async with` block is assigned the newest entry that no other block is
-    using. On exit, the block removes its entry, unless a call to `release()` inside the block has
-    already removed it.
+    Each acquisition adds an entry to a list, and each release removes one. The lock is released
+    when the list becomes empty.
+
+    Each `async with` block is paired with the newest unpaired entry, and removes that entry when it
+    exits. If `release()` has already removed the entry inside the block, the exit removes nothing,
+    so that one acquisition is not released twice.
     """
 
     def __init__(self, controller: LeaseController) -> None:
         super().__init__(controller)
         self._entries: list[LeaseScope | None] = [None]  # One per acquisition, newest last.
         self._scopes: list[LeaseScope] = []  # Active `async with` blocks, innermost last.
-        # Use weak references in both directions. If the user drops the lease without releasing it,
-        # the lease must be garbage-collected so that it is no longer extended. That applies even if
-        # the task that acquired the lease is still running.
+        # The lease refers to its task weakly, and the controller refers to the lease weakly. This
+        # lets a lease that the user drops without releasing be garbage-collected, which stops its
+        # automatic extension, even while the task is still running.
         self._task = weakref.ref(asyncio.current_task() or self)
         controller.reentrant_lease_ref = weakref.ref(self)
 
     @property
     def can_reenter(self) -> bool:
-        """Whether the current task gets this lease again if it acquires the same lock.
+        """Whether a nested acquisition by the current task should reuse this lease.
 
-        This is true even for a lost lease as long as the task is inside one of the lease's
-        `async with` blocks. The nested acquisition then raises `LeaseLostError`.
+        Inside one of the lease's `async with` blocks, this is true even if the lease is lost, so
+        that the nested acquisition raises `LeaseLostError`.
         """
         is_owner_task = self._task() is get_current_task_or_none()
         return is_owner_task and bool(self._entries) and (bool(self._scopes) or self.is_held)
@@ -88,18 +90,21 @@ class ReentrantLease(Lease):
             self._scopes.pop()
 
     def _remove_entry(self, scope: LeaseScope) -> bool:
-        """Remove the entry of an exiting block, and return whether to release the lock."""
+        """Undo the acquisition of an exiting `async with` block.
+
+        Return whether the lock should now be released.
+        """
         if scope in self._entries:
             self._entries.remove(scope)
         if self._controller.is_active:
             return not self._entries
-        # The lease is lost, so only the number of active blocks matters. Wait for the outermost
-        # block, because a client that is closing keeps extending the lease until that block exits.
+        # The lease is lost. Release it only when the outermost `async with` block exits. If the
+        # loss was caused by closing the client, the lock must stay held on the server until then.
         return len(self._scopes) == 1
 
 
 class _ReentrantPolicy(LockPolicy):
-    """The policy for an exclusive lock that the task holding it can acquire again."""
+    """The policy for a reentrant lock, which its holder can acquire again without waiting."""
 
     def create_lease(self, controller: LeaseController) -> Lease:
         return ReentrantLease(controller)

@@ -18,8 +18,8 @@ from .._core.tokens import Access
 _MAX_PERMITS: Final = 1_000_000_000
 
 
-# Advice to include in the error when a task waits for a lock that it already holds. Each key is a
-# pair of the access that the task has and the access that it requests.
+# Advice to include in the error when a task waits for a lock that it already holds. Each key is
+# (access already held, access requested).
 _SELF_DEADLOCK_HINTS: Final[dict[tuple[Access | None, Access | None], str]] = {
     ("reading", "writing"): (
         "a read lock cannot be upgraded, because two upgrading readers would deadlock; "
@@ -38,8 +38,8 @@ _SELF_DEADLOCK_HINTS: Final[dict[tuple[Access | None, Access | None], str]] = {
 class SharedLockPolicy(LockPolicy):
     """The policy for read locks, write locks and semaphores.
 
-    `token_suffix` is appended to each owner token, and tells the backend which type of access the
-    caller requests.
+    `token_suffix` is appended to the owner token that identifies each acquisition. The suffix tells
+    the backend whether the caller wants a read lock, a write lock or a permit.
     """
 
     def __init__(self, token_suffix: str) -> None:
@@ -103,8 +103,8 @@ class Semaphore(Lock):
     holder becomes available when its lease expires. This class has the same methods as `Lock`.
 
     Clients that use the same name share one semaphore, even if they pass different values for
-    `permits`. In that case, the limit is the smallest value passed by any current holder or by the
-    client that is trying to acquire.
+    `permits`. In that case the strictest limit applies: the smallest `permits` value among the
+    current holders and the client that is trying to acquire.
     """
 
     def __init__(

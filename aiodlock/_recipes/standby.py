@@ -1,6 +1,7 @@
-"""Helpers that keep jobs and partitioners running over long periods.
+"""Helpers for long-running jobs and partitioners.
 
-They retry when the server denies access, and shorten cooldowns left by an earlier schedule.
+The helpers retry requests when the server denies access, and shorten a job's cooldown after the
+job's `every` interval has been reduced.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _DENIED_LOG_INTERVAL_S: Final = 60.0
 
 
 class RefusalCallbackPolicy(LockPolicy):
-    """The policy for an exclusive lock that calls `callback` whenever the lock is unavailable."""
+    """An exclusive lock policy that calls `callback` each time an attempt finds the lock busy."""
 
     def __init__(self, callback: Callable[[Refused], None]) -> None:
         self._callback = callback
@@ -51,9 +52,10 @@ class AccessDeniedBackoff:
         self._log_after = -math.inf
 
     async def wait(self, error: NotAllowedError) -> None:
-        """Sleep before the next attempt.
+        """Sleep before the next attempt, with exponential backoff.
 
-        At most once a minute, also log the error and reset the delay to its initial value.
+        The error is logged at most once a minute. Each time it is logged, the backoff restarts from
+        its initial delay.
         """
         if clock.now() >= self._log_after:
             self._log_after, self._denials = clock.now() + _DENIED_LOG_INTERVAL_S, 0
@@ -64,12 +66,12 @@ class AccessDeniedBackoff:
 
 
 class CooldownShortener:
-    """Makes a job follow its new schedule after the `every` option has been reduced.
+    """Ends a job's cooldown early after the job's `every` interval has been reduced.
 
-    After each run, a job's lock stays in cooldown until the next run is due. If that run used a
-    longer `every` than this instance does, this class ends the cooldown early. It checks
-    repeatedly, because an old instance can store another long cooldown at any time during a rolling
-    deployment.
+    After each run, a job's lock stays in cooldown until the next run is due. Suppose that a
+    deployment changes `every` from a day to an hour. Without this class, the job could still wait a
+    day for its next run. The check is repeated, because during a rolling deployment an old instance
+    can set another long cooldown at any time.
     """
 
     def __init__(self, lock: Lock, every: float) -> None:
@@ -80,7 +82,7 @@ class CooldownShortener:
 
     @contextlib.asynccontextmanager
     async def run_in_background(self) -> AsyncIterator[None]:
-        """Look for cooldowns that are too long in a background task, until the block ends."""
+        """Run the cooldown check in a background task until the `async with` block exits."""
         task = asyncio.create_task(self._run(), name=f"aiodlock cooldown {self._lock.name!r}")
         is_await_allowed = True
         try:
@@ -137,8 +139,8 @@ class CooldownShortener:
         if due_in > 0:
             return due_in
         self._cooldown_value = None
-        # This removes the lock only if it still has the cooldown's value. A running job has a
-        # different value, so it is never interrupted.
+        # Break the lock only if it still stores the value that marks this cooldown. If a new run
+        # has started meanwhile, the value is different, so that run is not interrupted.
         if await self._lock._break_lease(holder.value):  # noqa: SLF001
             _log.warning(
                 "Job %r is due now according to every=%g, so this instance ended the cooldown "

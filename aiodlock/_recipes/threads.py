@@ -54,8 +54,9 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
             f"run_in_thread() takes a blocking function, but {function!r} is async; "
             "await it directly instead"
         )
-    # The thread acquires this lock just before it calls the function. If the caller is cancelled
-    # first, the caller acquires the lock instead, and the thread skips the function.
+    # This lock decides whether the function runs. The thread tries to acquire it before calling the
+    # function, and the caller tries to acquire it when cancelled. If the caller gets the lock
+    # first, the function is skipped.
     start_guard = threading.Lock()
 
     def call() -> _T:
@@ -64,7 +65,8 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
         try:
             return function(*args, **kwargs)
         except StopIteration as error:
-            # Before Python 3.12, a future cannot hold StopIteration, so it would never complete.
+            # Convert StopIteration to RuntimeError. Before Python 3.12, a future rejects
+            # StopIteration as its exception, so the caller would wait forever.
             raise RuntimeError(
                 "The function passed to run_in_thread() raised StopIteration"
             ) from error

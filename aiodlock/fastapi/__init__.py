@@ -145,9 +145,9 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
     if locks is not None and not isinstance(locks, LockClient):
         raise TypeError(f"'locks' must be a LockClient; got {locks!r}")
     options["wait_timeout"] = wait_timeout
-    # Create a lock on a temporary client, which never connects, so that invalid options are
-    # reported now rather than during a request. The real client's TTL is not known yet. Use the
-    # smallest possible TTL, so that no valid `max_hold` is rejected.
+    # Validate the options now rather than during a request, by creating a lock on a temporary
+    # client that never connects. `max_hold` is validated against the TTL, but the real client's TTL
+    # is not known yet. Use the smallest possible TTL, so that no valid `max_hold` is rejected.
     LockClient.from_url("redis://", ttl=0.01).lock("options are checked here", **options)
     return Depends(_make_lease_dependency(name, locks, tuple(sorted(options.items()))), scope=scope)
 
@@ -207,9 +207,9 @@ def _make_lease_dependency(
             raise make_validation_error(_connection, [problem]) from error
         lock_options = dict(options)
         if not _is_async(_connection.scope["endpoint"]):
-            # A synchronous endpoint runs in a thread, which cannot be cancelled. Cancelling the
-            # request when the lease is lost would close dependencies that the thread is still
-            # using.
+            # A synchronous endpoint runs in a thread, which cannot be cancelled. So do not cancel
+            # the request when the lease is lost, because that would close dependencies that the
+            # thread is still using.
             lock_options.setdefault("on_lost", "raise")
         async with client.lock(_name, **lock_options).acquire() as lease:
             yield lease

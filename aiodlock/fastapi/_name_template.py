@@ -119,7 +119,7 @@ def _find_param_types(function: Callable[..., Any], name: str) -> Iterator[Any]:
 def _resolve_annotation(hint: Any, function: Callable[..., Any]) -> Any:
     """Return the type that an annotation refers to.
 
-    Like FastAPI, ignore a name that is undefined because it is imported only for type checking.
+    Like FastAPI, tolerate annotations that use names imported only under `TYPE_CHECKING`.
     """
     if isinstance(hint, str):
         with contextlib.suppress(NameError):

@@ -45,7 +45,7 @@ class Grant:
 
 
 class StaleFenceError(LockError):
-    """A fence rejected an operation because the caller's fencing token is not valid for it.
+    """A fence rejected an operation because of the caller's fencing token.
 
     Attributes:
         fencing_token: The token that was rejected.
@@ -63,7 +63,7 @@ class StaleFenceError(LockError):
 
 
 def to_grant(lease: SupportsFencing) -> Grant:
-    """Return the validated name and fencing token of `lease`."""
+    """Validate the lock name and fencing token of `lease`, and return them as a `Grant`."""
     try:
         return Grant(lease.name, lease.fencing_token)
     except AttributeError:

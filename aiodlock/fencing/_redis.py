@@ -17,7 +17,7 @@ from ._grant import Grant, StaleFenceError, SupportsFencing, to_grant, validate_
 
 _MAX_PREFIX_BYTES: Final = 128
 _MIN_TTL_S: Final = 0.01
-_MAX_TTL_S: Final = 1e12  # A larger expiry time in milliseconds could lose precision.
+_MAX_TTL_S: Final = 1e12  # A larger TTL could lose precision when converted to milliseconds.
 _MAX_COMMAND_ARGS: Final = 1000  # Lua's unpack() fails at about 8000 arguments.
 _ESCAPES: Final = str.maketrans({"{": "%7B", "}": "%7D", "%": "%25"})
 
@@ -69,9 +69,11 @@ class RedisFence:
     async def claim(self, lease: SupportsFencing) -> None:
         """Store the lease's fencing token in the fence. Call this before you read the data.
 
-        Makes one script call, which redis-py can safely resend after a lost reply. However, you can
-        call `claim` only once per lease. A second call raises `StaleFenceError`, whose
+        You can call `claim` only once per lease. A second call raises `StaleFenceError`, whose
         `stored_token` is the lease's own token.
+
+        Makes one script call. If the reply is lost and redis-py resends the request, that does not
+        count as a second call.
 
         If the call is cancelled, the server may still store the claim. In that case only a newer
         lease can claim the fence.
@@ -151,11 +153,11 @@ class RedisFence:
         pipeline.eval(_WRITE_SCRIPT, 1, self.key(grant.name), *arguments)
 
     def replies(self, lease: SupportsFencing, reply: list[Any] | Exception) -> list[Any]:
-        """Check the result of a write that was added with `queue`, and return its replies.
+        """Return the command replies of a pipelined write, or raise if the write was rejected.
 
         Args:
             lease: The lease that was passed to `queue`.
-            reply: The entry for that write in the list that `pipeline.execute()` returned.
+            reply: The entry for the `queue` call in the list that `pipeline.execute()` returned.
 
         Raises:
             StaleFenceError: The fence did not contain the lease's token, so none of the commands

@@ -33,7 +33,7 @@ _CLAIM_SQL: Final = (
     "WHERE held.token < excluded.token RETURNING token"
 )
 # This UPDATE changes nothing, but it locks the row (on SQLite, the database) until the transaction
-# ends. A newer claim therefore cannot happen between the check and the commit.
+# ends. A newer holder therefore cannot claim the fence between the check and the commit.
 _CHECK_SQL: Final = (
     "UPDATE {fence} SET token = token WHERE name = {0} AND token = {1} RETURNING token"
 )
@@ -86,7 +86,9 @@ class SqlFence:
         return _CREATE_TABLES_SQL.format(**self._tables)
 
     async def create_tables(self, connection: object) -> None:
-        """Create any missing tables by running `ddl`, in the open transaction if there is one.
+        """Create the fence's tables if they do not exist.
+
+        Runs the SQL in `ddl`, inside the connection's transaction if one is open.
 
         On PostgreSQL, a table that is already on the search path is reused. Two processes that
         create the tables at the same moment may get an error from PostgreSQL.
@@ -142,14 +144,14 @@ class SqlFence:
         await self._execute_fenced(connection, _CLAIM_SQL, grant)
 
     async def check(self, connection: object, lease: SupportsFencing) -> None:
-        """Check that the fence still has the lease's token, and lock it for this transaction.
+        """Check that the fence still contains the lease's fencing token, and lock its row.
 
         If you run several transactions under one lease, call `claim` in the first transaction and
         `check` in each later one, before you read any data. Runs one statement, or two if the check
         fails. If the call is cancelled, roll back the transaction.
 
-        The check locks the fence's row until the transaction ends. Claims by newer holders wait for
-        that row, and so do other transactions that use the same lease.
+        The check locks the fence's row until the transaction ends. Until then, a newer holder that
+        calls `claim` has to wait. Other transactions that check the same lease also wait.
 
         Args:
             connection: A connection in a transaction.
@@ -157,7 +159,10 @@ class SqlFence:
 
         Raises:
             StaleFenceError: The fence does not contain the lease's token.
-            RuntimeError, TypeError, ValueError, Exception: The same as for `claim`.
+            RuntimeError: The connection is in autocommit mode.
+            TypeError, ValueError: An argument is invalid.
+            Exception: Errors from the database driver propagate. See `claim` for how to handle
+                serialization errors.
         """
         grant = to_grant(lease)
         await self._execute_fenced(connection, _CHECK_SQL, grant)
@@ -177,7 +182,10 @@ class SqlFence:
             False if the key has already been claimed, and True otherwise.
 
         Raises:
-            RuntimeError, TypeError, ValueError, Exception: The same as for `claim`.
+            RuntimeError: The connection is in autocommit mode.
+            TypeError, ValueError: An argument is invalid.
+            Exception: Errors from the database driver propagate. See `claim` for how to handle
+                serialization errors.
         """
         adapter = await self._create_transaction_adapter(connection, validate_name(name))
         return await self._execute(adapter, _CLAIM_ONCE_SQL, name) is not None
@@ -205,7 +213,7 @@ class SqlFence:
             statement.format(*adapter.placeholders, **self._tables), parameters
         )
         if not adapter.in_transaction():
-            # Some autocommit modes can only be detected after a statement has run.
+            # With some drivers, autocommit mode can only be detected after a statement has run.
             raise RuntimeError(_NO_TRANSACTION_MESSAGE)
         return row
 

@@ -1,4 +1,4 @@
-"""Acquire and release requests for the redis-py drop-in lock.
+"""Functions and classes that acquire and release the redis-py drop-in lock.
 
 They ensure that a cancellation or a lost reply does not leave the lock held by accident.
 """
@@ -38,10 +38,15 @@ class RedisPyAcquisition:
     Usually one request is enough. It stores a unique generated token, so a retry can tell whether
     an earlier attempt already acquired the lock.
 
-    Two cases need a second request. If the user supplies the token, another client may be using the
-    same token. If the lock has no TTL, a request that arrives after the caller has given up would
-    hold the lock forever. In both cases, the first request stores a unique temporary value, called
-    the claim, for 10 s. The second request replaces the claim with the real token and TTL.
+    A single request is unsafe in two cases:
+
+    - The user supplies the token. Another client may be using the same token, so finding it in
+      the key does not prove ownership.
+    - The lock has no TTL. A request that arrives after the caller has given up would hold the lock
+      forever.
+
+    In these cases, a first request stores a unique temporary value, called the claim, for 10 s. A
+    second request then replaces the claim with the real token and TTL.
 
     Args:
         token: The user's token, or None to generate one.
@@ -97,8 +102,8 @@ class RedisPyAcquisition:
                 f"Timed out acquiring lock {name!r}: no response from Redis within blocking_timeout"
             )
         error = request.exception()
-        # Roll back only if the key may have been written. If Redis answered the first request with
-        # an error, it stored nothing.
+        # Roll back only if the key may have been written. That is possible after a connection
+        # error, or if the first of two requests succeeded.
         if error is not None and (isinstance(error, CONNECTION_ERRORS) or self._claim_deadline):
             cancelled = await _background_tasks.run_shielded(
                 self._roll_back(request), "rolling back", name
@@ -131,8 +136,9 @@ class RedisPyAcquisition:
         reply = await run_script(
             self._client, _SETTLE_SCRIPT, self._key, self._claim_token, self.token, ttl_ms
         )
-        # A reply of 2 means that the key already contains the token. If the claim has not expired
-        # yet, only an earlier attempt of this request can have stored it, so the lock is acquired.
+        # A reply of 2 means that the key already contains the token. Until the temporary claim
+        # expires, no other client can acquire the lock. Before that deadline, the token must
+        # therefore come from an earlier attempt of this request.
         if reply.value == 1 or (reply.value == 2 and clock.now() < claim_deadline):
             return None
         return 0.0
@@ -148,8 +154,9 @@ class RedisPyAcquisition:
         if has_response and request.result() is not None:
             return  # Another client holds the lock.
         await run_script(self._client, _RELEASE_SCRIPT, self._key, self._claim_token)
-        # The second request may have stored the user's token. Remove it only if the claim has not
-        # expired yet. After that, another client may have acquired the lock with the same token.
+        # The temporary value may already have been replaced with the user's token, so release that
+        # token too. Skip this once the temporary value's TTL has passed, because another client may
+        # have acquired the lock with the same token since then.
         if self._has_custom_token and clock.now() < self._claim_deadline:
             await run_script(self._client, _RELEASE_SCRIPT, self._key, self.token)
 
@@ -160,7 +167,7 @@ def decode_key(key: RedisKey) -> str:
 
 
 def _generate_unique_token(token: bytes | None) -> bytes:
-    """Return a unique token. If the user gave a token, it is added as a prefix for debugging."""
+    """Return a random lock value, prefixed with the user's `token` (if any) to aid debugging."""
     unique = uuid.uuid4().hex.encode()
     return unique if token is None else token + b":claim:" + unique
 

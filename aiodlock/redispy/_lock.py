@@ -30,8 +30,8 @@ _REACQUIRE_SCRIPT: Final = LuaScript(RedisPyLock.LUA_REACQUIRE_SCRIPT)
 
 WaitQueues = dict[str | bytes, LocalWaitQueue]
 
-# The queues of waiting tasks, by event loop and client. Each loop needs its own queues, because
-# waiters left behind by an abandoned loop would block a shared queue forever.
+# The queues of waiting tasks, by event loop and client. Queues are not shared between loops,
+# because a waiter from a loop that has stopped running would block its queue forever.
 _wait_queues: Final[
     weakref.WeakKeyDictionary[
         asyncio.AbstractEventLoop, weakref.WeakKeyDictionary[RedisClient, WaitQueues]
@@ -43,9 +43,9 @@ _warned_clients: Final[weakref.WeakSet[RedisClient]] = weakref.WeakSet()
 class Lock(RedisPyLock):
     """A drop-in replacement for `redis.asyncio.lock.Lock`.
 
-    This class has the same key format, methods and errors as redis-py's lock. The two classes
-    exclude each other, so you can use both during a migration. aiodlock's guide to migrating from
-    redis-py lists the differences.
+    This class has the same key format, methods and errors as redis-py's lock. A lock held through
+    either class blocks the other, so you can use both during a migration. aiodlock's guide to
+    migrating from redis-py lists the differences.
 
     Args:
         redis: A `redis.asyncio.Redis` or `RedisCluster`, which you are responsible for closing.

@@ -63,9 +63,11 @@ async def run_script(
 ) -> ScriptReply:
     """Run `script`, and retry it after a connection error.
 
-    The retries follow the client's retry policy, except that there is always at least one. They are
-    made here because redis-py does not report its own retries. The caller needs to know about them:
-    if a retried release finds no lock, the first attempt may have released it.
+    The client's retry policy applies, but at least one retry is always allowed.
+
+    This function does the retrying itself, because redis-py does not report its retries and the
+    caller needs to know about them. For example, if a retried release finds no lock, the first
+    attempt may have released it.
 
     Raises:
         redis.RedisError, OSError: The same as for redis-py's own commands.

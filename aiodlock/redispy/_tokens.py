@@ -1,4 +1,4 @@
-"""Token storage for a lock object that several tasks share."""
+"""Storage for the token that proves ownership of a lock, kept per task or per lock object."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ class TaskLocalTokenStore(SimpleNamespace):
     def on_not_acquired(self, owner: OwnerTask) -> None:
         """Record that the task `owner` failed to acquire the lock.
 
-        From now on, that task does not fall back to another task's token, so it cannot release that
-        task's lock by mistake.
+        By default, a task without its own token uses the most recently stored token. Disable this
+        fallback for `owner`, so that it cannot release someone else's lock by mistake.
         """
         if owner is not None:
             self._token_by_task.setdefault(owner, None)

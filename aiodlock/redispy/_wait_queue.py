@@ -20,11 +20,11 @@ _LAST_ATTEMPT_MARGIN_S: Final = 0.02
 # Wait this much longer than the holder's remaining TTL before trying again. The server reports the
 # TTL in whole milliseconds, so the key can outlive it slightly.
 _EXPIRY_SLACK_S: Final = 0.002
-# The longest single sleep. It avoids setting an infinite timer when a wait has no deadline.
+# The maximum duration of one sleep, so that a wait without a deadline still uses a finite timer.
 _MAX_SLEEP_S: Final = 3600.0
 # Tasks in this process could pass the lock among themselves forever and starve other processes. To
-# prevent that, after they have had the lock for 10 poll intervals in a row, they leave it free for
-# 1.2 intervals. That is long enough for another process to poll and acquire the lock.
+# prevent that, leave the lock free for 1.2 poll intervals whenever this process has held it for 10
+# intervals in a row. The gap is long enough for another process to poll and acquire the lock.
 _MAX_STREAK_INTERVALS: Final = 10.0
 _FAIRNESS_GAP_INTERVALS: Final = 1.2
 
@@ -190,7 +190,7 @@ class LocalWaitQueue:
         was_head = waiter is self._waiters[0]
         self._waiters.remove(waiter)
         if was_head and self._waiters:
-            # A waiter that left without the lock may have been about to make an attempt, so the
-            # next waiter makes it instead.
+            # If the first waiter left without the lock, it may have missed its attempt to acquire
+            # the lock. Let the next waiter try immediately.
             self._waiters[0].should_attempt = self._waiters[0].should_attempt or not acquired
             self._waiters[0].wake()

@@ -31,8 +31,8 @@ class PartitionGroup:
         self.join_lock = Lock(get_runtime, name, options, _MEMBERSHIP_POLICY)
         standby_options = options._replace(wait_timeout=None, is_standby=True)
         self.rejoin_lock = Lock(get_runtime, name, standby_options, _MEMBERSHIP_POLICY)
-        # Item locks are named "<group>:<item>" and item names are never empty, so no item uses the
-        # name "<group>:".
+        # The name "<group>:" cannot collide with an item's lock, which is named "<group>:<item>",
+        # because item names are never empty.
         self.change_signal = Lock(get_runtime, f"{name}:", options, READ_POLICY)
 
     async def inspect_members(self) -> LockSnapshot:
@@ -73,7 +73,10 @@ def list_members_by_age(snapshot: LockSnapshot) -> list[HolderRecord]:
 
 
 def is_member(record: HolderRecord) -> bool:
-    """Return whether a holder of the group's lock is a member, not an unrelated reader."""
+    """Return whether `record` belongs to a member of the partition group.
+
+    Other code could also hold a read lock with the group's name. Such holders are not members.
+    """
     return record.access == "reading" and tokens.is_partition_member_token(record.owner_token)
 
 

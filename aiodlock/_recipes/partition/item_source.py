@@ -27,15 +27,16 @@ ItemProvider: TypeAlias = Callable[[], Awaitable[Iterable[str]]] | Collection[st
 
 # How often to check whether another member is announcing a change to the item list.
 _CHANGE_POLL_INTERVAL_S: Final = 1.0
-# The timeout for reloading the item list. If `refresh_interval` is longer, it is used as the
-# timeout instead. The first load has no timeout.
+# Reloading the item list times out after this long or after `refresh_interval`, whichever is
+# longer. The first load has no timeout.
 _LOAD_TIMEOUT_S: Final = 30.0
 
 
 class ItemSource:
-    """Loads the item list, and keeps a lock for each item in `locks`.
+    """Loads a partition group's item list, and creates a `Lock` object for each item.
 
-    `on_change` is called when this member's list changes, and when a member announces a change.
+    The `locks` attribute maps item names to those objects. The `on_change` callback runs when this
+    member's copy of the list changes, and when any member announces a change.
     """
 
     def __init__(
@@ -102,11 +103,11 @@ class ItemSource:
                     exc_info=error,
                     extra={"lock_name": name},
                 )
-            # Announce a change only if a periodic reload found it. If requested reloads were
-            # announced too, members would keep triggering each other's reloads whenever the list
-            # changes often. However, always announce a list that became shorter. This member now
-            # gives up items, and members that still have the longer list would have no capacity to
-            # take them.
+            # Tell the other members about the change in two cases:
+            # - A periodic reload found the change. Announcing after every reload could cause an
+            #   endless loop, because each announcement makes the other members reload.
+            # - The list became shorter. This member's quota shrinks, so the other members need the
+            #   new list to take over the items that it releases.
             if self.locks is not previous_locks and (
                 not was_requested or len(self.locks) < len(previous_locks)
             ):
@@ -115,9 +116,9 @@ class ItemSource:
     async def announce_changes(self) -> None:
         """Tell the other members about each change to the item list.
 
-        The announcement consists of holding the `change_signal` lock for two poll intervals, so
-        that every member sees it. If the lock cannot be acquired, the other members still find the
-        change when they reload after `refresh_interval`.
+        To announce a change, this member holds the `change_signal` lock for two poll intervals,
+        which is long enough for every member to notice. If the lock cannot be acquired, the other
+        members still find the change when they reload after `refresh_interval`.
         """
         while await self._announcement_requested.wait():
             self._announcement_requested.clear()

@@ -30,13 +30,13 @@ from .worker import ItemWorker, ServeFunction
 
 _log = logging.getLogger("aiodlock")
 
-# A member recounts the group and rebalances at the first interval. While it has too few items, it
-# may rebalance sooner, but never more often than the second interval.
+# How often a member counts the group's members and adjusts the number of items that it owns.
 _BALANCE_INTERVAL_S: Final = 1.0
+# A member with too few items rebalances more often, but waits at least this long each time.
 _MIN_BALANCE_INTERVAL_S: Final = 0.1
-# Limits on the search for free items. The first is the number of item locks to inspect
-# concurrently. The second limits the request rate when repeated searches find no free item.
+# The number of item locks to inspect concurrently while searching for free items.
 _INSPECT_BATCH_SIZE: Final = 100
+# The maximum request rate when repeated searches find no free item.
 _MAX_INSPECTIONS_PER_S: Final = 200
 # The minimum time between warnings about items that could not be acquired. Without a limit,
 # thousands of items could each log the same error.
@@ -66,7 +66,7 @@ class PartitionMember:
         self.joined: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._tasks = asyncio.TaskGroup()
         self._member_tokens: list[str] = []
-        self._extra_items: set[str] = set()  # Items taken over in addition to the quota.
+        self._extra_items: set[str] = set()  # Orphaned items that were acquired beyond the quota.
         self._wakeup = asyncio.Event()
         self._workers: dict[str, tuple[ItemWorker, asyncio.Task[None]]] = {}  # Newest last.
         self._next_check_at: dict[str, float] = {}  # When to inspect each item next.
@@ -79,7 +79,7 @@ class PartitionMember:
         return frozenset(name for name, lease in leases if lease and lease.is_held)
 
     async def run(self) -> None:
-        """Take part in the group until cancelled, or until an error occurs that is not retried.
+        """Run as a member of the group until cancelled or until a fatal error occurs.
 
         All tasks that this method starts have ended by the time it exits.
         """
@@ -143,13 +143,13 @@ class PartitionMember:
         """Find out whether any item's lease has been lost, by extending each lease.
 
         This is called after the membership lease was lost, because the server may have lost the
-        items' leases too. If an extension fails for that reason, the item's `serve` call is
-        cancelled immediately.
+        items' leases too. If an item's lease turns out to be lost, its `serve` call is cancelled
+        immediately.
         """
         with contextlib.suppress(ServerUnreachable):
             for worker, _ in list(self._workers.values()):
                 if worker.lease is not None:
-                    # Already lost or released.
+                    # Ignore a lease that has already been lost or released.
                     with contextlib.suppress(LeaseLostError, RuntimeError):
                         await worker.lease.extend()
 
@@ -161,18 +161,20 @@ class PartitionMember:
         """
         snapshot = await self._group.inspect_members()
         member_tokens = [record.owner_token for record in list_members_by_age(snapshot)]
-        # The backend may list only some of the holders, and then this member's position among them
-        # is unknown. Assume that it is the first member, so that its quota is rounded up and no
-        # item is left without an owner.
+        # If the backend returned only part of the member list, this member's position in the list
+        # is unknown. Assume the first position, which rounds the quota up, so that no item is left
+        # without an owner.
         if snapshot.holder_count > len(snapshot.holders):
             member_tokens = [lease.owner_token] * snapshot.holder_count
         if lease.owner_token not in member_tokens:
-            # This member is missing from the list. Extending its lease either detects that the
-            # lease is lost or, with Redlock, restores the lease on nodes that no longer have it.
+            # The server does not list this member, so its membership lease may be lost. Extend the
+            # lease to find out. With Redlock, extending also restores the lease on nodes that no
+            # longer have it.
             await lease.extend()
             return _BALANCE_INTERVAL_S
         if member_tokens != self._member_tokens:
-            if self._member_tokens:  # Skip the reload right after joining.
+            # Reload the item list when the members change, unless this member has just joined.
+            if self._member_tokens:
                 self._item_source.reload_requested.set()
             self._member_tokens = member_tokens
             self._restart_free_item_search()
@@ -186,7 +188,9 @@ class PartitionMember:
         return max(_MIN_BALANCE_INTERVAL_S, min(deadline, next_search_at) - clock.now())
 
     async def _acquire_free_items(self, target_count: int) -> float:
-        """Acquire free items until this member has `target_count`, searching for about a second.
+        """Acquire free items until this member owns `target_count` items.
+
+        Each call searches for at most about a second.
 
         Returns:
             The time at which to continue the search, or infinity if there is no need to.
@@ -222,9 +226,9 @@ class PartitionMember:
         """
         await asyncio.shield(self.joined)
         while True:
-            # Give the other members time to take a free item first. Within this period, a member
-            # with spare capacity either finds the item or, if it has crashed, drops out of the
-            # group.
+            # Give the other members time to take a free item first. The grace period is long enough
+            # for a member with spare capacity to find the item, and for a crashed member's lease to
+            # expire.
             grace_period_s = max(self._group.join_lock.ttl, 4 * self._compute_search_interval())
             await asyncio.sleep(max(grace_period_s, self._item_source.refresh_interval))
             unassigned = list(self._get_unassigned_check_times())
@@ -260,8 +264,8 @@ class PartitionMember:
     async def _is_free(self, name: str) -> bool:
         """Return whether an item's lock is free. If the lock is held, schedule another check.
 
-        The longer the members and items have stayed the same, the later the next check is. However,
-        it is never later than the expiry of the current holder's lease.
+        The checks back off while the group's members and items stay unchanged. The next check is
+        never later than the expiry of the current holder's lease.
         """
         delay = min(
             self._compute_search_interval(),
@@ -270,7 +274,8 @@ class PartitionMember:
         try:
             info = await self._group.make_item_lock(name).inspect()
         except LockError as error:
-            self._log_acquire_error(error)  # Other items may be on a reachable cluster node.
+            # Log the error and continue, because other items may be on a reachable cluster node.
+            self._log_acquire_error(error)
         else:
             if not info.held:
                 return True
@@ -280,7 +285,7 @@ class PartitionMember:
         return False
 
     def _compute_search_interval(self) -> float:
-        """Return the maximum time between two checks of an item while this member needs more."""
+        """Return the maximum interval between checks of whether an item has become free."""
         return max(_BALANCE_INTERVAL_S, len(self._item_source.locks) / _MAX_INSPECTIONS_PER_S)
 
     def _on_items_changed(self) -> None:
@@ -296,7 +301,8 @@ class PartitionMember:
         Items that this member held before are checked first. The rest are checked in random order,
         so that members rarely compete for the same item.
         """
-        self._extra_items.clear()  # Another member may now be able to take these items.
+        # Stop exempting orphaned items from the quota, because another member may now take them.
+        self._extra_items.clear()
         previous, self._changed_at = self._next_check_at, clock.now()
         self._next_check_at = {
             name: min(previous.get(name, 0), -random.random()) for name in self._item_source.locks
@@ -311,8 +317,8 @@ class PartitionMember:
             if worker.acquire_error is not None:
                 self._log_acquire_error(worker.acquire_error)
             if name in self._next_check_at:
-                # Items are checked in order of this time. Use -1 for an item that this member held,
-                # so that the member prefers that item when it needs another one.
+                # The search for free items starts with the earliest check time. If this member held
+                # the item, use -1 so that the member tries to get the same item back first.
                 self._next_check_at[name] = (
                     -1 if worker.lease else clock.now() + _MIN_BALANCE_INTERVAL_S
                 )

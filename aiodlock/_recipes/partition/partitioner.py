@@ -104,8 +104,8 @@ class Partitioner:
             error = None
         cancelled = await self._stop_member()
         failure = None if task.cancelled() else task.exception()
-        # If there are several errors, choose one in the same order as a lock does. An exception
-        # from the `async with` body comes first, then a cancellation, and then an error from the
+        # Only one exception can be raised. As with a lock, an exception from the `async with` body
+        # has the highest priority, followed by a cancellation and then by an error from the
         # background task.
         if error is None:
             if (pending_error := cancelled or failure) is not None:

@@ -1,8 +1,8 @@
 """The worker that acquires one item of a partition group and runs `serve` for it.
 
 A worker is like a job, except that it stops instead of waiting if another member holds the lock.
-The same task acquires, uses and releases each lease. If a lease were passed between tasks, a
-cancellation at that moment could leave it unreleased.
+Each lease is acquired, used and released by a single task. Passing a lease to another task would
+risk leaking the lease if either task were cancelled during the transfer.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class ItemWorker(JobRunner):
 
     lease: Lease | None = None
     acquire_error: LockError | None = None
-    """The error from the last attempt to acquire the lock. Not set if the lock was merely held."""
+    """The error that acquiring the lock raised, if any. A busy lock is not an error."""
     is_stopping = False
     """Whether the worker is stopping. If so, its item does not count toward the member's quota."""
     _next_run_at = 0.0
@@ -74,8 +74,8 @@ class ItemWorker(JobRunner):
     def _delay_next_run(self, controller: LeaseController, next_run_at: float) -> None:
         """Record when to restart `serve`. The worker keeps the lease until then.
 
-        Unlike a job, a worker does not set a cooldown on the lock. During a cooldown, the item
-        could neither move to another member nor be freed.
+        Unlike a job, a worker does not set a cooldown on the lock. A cooldown would prevent other
+        members from taking over the item.
         """
         self._next_run_at = next_run_at
 
