@@ -93,7 +93,8 @@ class OtelObserver(Observer):
         self._extensions = meter.create_counter(
             "aiodlock.lock.extensions",
             "{extension}",
-            'Lease extensions, by outcome. Consecutive failures count as one "at_risk".',
+            "Lease extensions, by outcome. Consecutive failed attempts are counted once, "
+            'with the outcome "at_risk".',
         )
         self._losses = meter.create_counter(
             "aiodlock.lock.lost", "{lease}", "Lost leases, by reason."

@@ -52,8 +52,8 @@ class RedisFence:
             raise TypeError(f"'prefix' must be a str; got {prefix!r}")
         if len(prefix.encode()) > _MAX_PREFIX_BYTES or set("{}") & set(prefix):
             raise ValueError(
-                f"'prefix' must be at most {_MAX_PREFIX_BYTES} UTF-8 bytes without {{ and }}; "
-                f"got {prefix!r}"
+                f"'prefix' must be at most {_MAX_PREFIX_BYTES} UTF-8 bytes and must not contain "
+                f"braces; got {prefix!r}"
             )
         self._redis = redis
         self._prefix = prefix
@@ -147,7 +147,9 @@ class RedisFence:
             TypeError, ValueError: An argument is invalid.
         """
         if not isinstance(pipeline, Pipeline):
-            raise TypeError(f"'pipeline' must come from a redis.asyncio.Redis; got {pipeline!r}")
+            raise TypeError(
+                f"'pipeline' must be created by redis.asyncio.Redis.pipeline(); got {pipeline!r}"
+            )
         grant = to_grant(lease)
         arguments = cast(Any, _build_write_args(grant, commands))
         pipeline.eval(_WRITE_SCRIPT, 1, self.key(grant.name), *arguments)
