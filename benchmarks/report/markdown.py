@@ -27,54 +27,53 @@ LIBRARIES: Final = (
 LARGE_POOL_VARIANTS: Final = {"redis-py": "redis-py-pool"}
 """Maps a client to a variant with a larger connection pool, for scenarios that need one."""
 COLUMNS: Final[dict[str, str]] = {
-    "cycles_per_s": "cycles/s",
-    "healthy_ms": "ms/cycle before the fault",
-    "cycle_ms": "ms/cycle",
-    "cycle_ratio": "cycle time ratio, after / before the fault",
-    "longest_ms": "longest cycle ms",
-    "client_cpu_us": "client CPU µs/cycle",
-    "cpu_ratio": "client CPU ratio, after / before the fault",
-    "server_cpu_us": "server CPU µs/cycle",
-    "handoff_median_ms": "hand-off ms, median",
-    "handoff_p99_ms": "hand-off ms, p99",
-    "longest_wait_ms": "longest wait ms",
-    "jain": "fairness (Jain's index)",
-    "sent": "commands sent/cycle",
-    "evalsha": "EVALSHA/cycle",
-    "calls": "commands run/cycle, including inside scripts",
-    "client_cpu_s_per_s": "client CPU seconds/s",
-    "server_cpu_s_per_s": "server CPU seconds/s",
-    "sent_per_s": "commands/s per waiter or lease",
-    "lag_p99_ms": "event loop lag ms, p99",
-    "lag_max_ms": "event loop lag ms, max",
-    "lag_max_no_gc_ms": "event loop lag ms, max excluding GC",
-    "resident_kb": "resident memory kB/lease",
-    "traced_kb": "Python memory kB/lease (tracemalloc)",
-    "keys_bytes": "bytes in keys per lock or waiter",
-    "server_bytes": "server bytes per lock or waiter, including buffers",
-    "published_to_nodes": "messages between nodes/cycle",
-    "connections": "connections",
-    "lost": "lost leases",
-    "overlaps": "overlapping holders",
-    "errors": "errors",
+    "cycles_per_s": "Cycles per second",
+    "healthy_ms": "Cycle time before the fault (ms)",
+    "cycle_ms": "Cycle time (ms)",
+    "cycle_ratio": "Cycle time relative to before the fault",
+    "longest_ms": "Longest cycle (ms)",
+    "client_cpu_us": "Client CPU per cycle (µs)",
+    "cpu_ratio": "Client CPU relative to before the fault",
+    "server_cpu_us": "Server CPU per cycle (µs)",
+    "handoff_median_ms": "Median hand-off latency (ms)",
+    "handoff_p99_ms": "p99 hand-off latency (ms)",
+    "longest_wait_ms": "Longest wait (ms)",
+    "jain": "Fairness (Jain's index)",
+    "sent": "Commands sent per cycle",
+    "evalsha": "EVALSHA calls per cycle",
+    "calls": "Commands run per cycle, including those in scripts",
+    "client_cpu_s_per_s": "Client CPU usage (cores)",
+    "server_cpu_s_per_s": "Server CPU usage (cores)",
+    "sent_per_s": "Commands per second for each waiter or lease",
+    "lag_p99_ms": "p99 event loop lag (ms)",
+    "lag_max_ms": "Maximum event loop lag (ms)",
+    "lag_max_no_gc_ms": "Maximum event loop lag excluding GC (ms)",
+    "resident_kb": "Resident memory per lease (kB)",
+    "traced_kb": "Python memory per lease (kB, from tracemalloc)",
+    "keys_bytes": "Key memory per lock or waiter (bytes)",
+    "server_bytes": "Server memory per lock or waiter, including buffers (bytes)",
+    "published_to_nodes": "Messages between nodes per cycle",
+    "connections": "Connections",
+    "lost": "Lost leases",
+    "overlaps": "Mutual exclusion violations",
+    "errors": "Errors",
 }
 """Column headings by metric, in display order. Tables omit metrics that were not measured."""
 NODE_COLUMNS: Final = {
-    "server_cpu_us": "CPU µs",
-    "evalsha": "EVALSHA",
-    "published": "PUBLISH",
-    "net_out_bytes": "bytes out",
+    "server_cpu_us": "Server CPU per cycle (µs)",
+    "evalsha": "EVALSHA calls per cycle",
+    "published": "PUBLISH calls per cycle",
+    "net_out_bytes": "Bytes sent per cycle",
 }
 CLUSTER_NODES: Final = 3
 BEGIN_MARKER: Final = "<!-- report: python -m benchmarks page -->"
 END_MARKER: Final = "<!-- end of report -->"
 THRESHOLD_LABELS: Final = {
     **COLUMNS,
-    "client_cpu_us": "client CPU per cycle",
-    "cycle_ms": "cycle time",
-    "cycle_ratio": "cycle time ratio, after / before the fault",
-    "handoff_median_ms": "hand-off latency",
-    "sent_per_s": "commands/s per waiter",
+    "client_cpu_us": "Client CPU per cycle",
+    "cycle_ms": "Cycle time",
+    "handoff_median_ms": "Hand-off latency",
+    "sent_per_s": "Commands per second for each waiter",
 }
 
 
@@ -180,11 +179,14 @@ def _render_environment(results: BenchmarkResults) -> str:
     rounds = results.parameters["rounds"]
     return "\n".join(
         [
-            f"* {hardware}; {environment['python']}",
-            f"* {packages}" + (f", node {environment['node']}" if environment["node"] else ""),
+            f"* Machine: {hardware}",
+            f"* Python: {environment['python']}",
+            f"* Packages: {packages}"
+            + (f", node {environment['node']}" if environment["node"] else ""),
             f"* Server: {environment['server']}",
             *_render_excluded_peers(environment.get("excluded", {})),
-            f"* {rounds} {'round' if rounds == 1 else 'rounds'}, {environment['date']}",
+            f"* Rounds: {rounds}",
+            f"* Date: {environment['date']}",
             f"* Commit: {environment['commit']}",
         ]
     )
@@ -277,7 +279,7 @@ def _render_cluster_table(
 ) -> Iterator[str]:
     """Yield a table of the cost per cycle on each cluster node, if the scenario has a cluster."""
     if any("node0_evalsha" in _get_metric_names(results, scenario, client) for client in clients):
-        header = ("Client (per cycle)", "Node", *NODE_COLUMNS.values())
+        header = ("Client", "Node", *NODE_COLUMNS.values())
         yield format_table(header, _format_node_cells(results, scenario, clients))
 
 
@@ -296,7 +298,8 @@ def _describe_failures(results: BenchmarkResults, scenario: str) -> Iterator[str
     """Yield a note for each run that failed or recorded exceptions."""
     for run in results.runs:
         if run.scenario == scenario and run.failure:
-            yield f"Round {run.round} failed for {CLIENTS[run.client].label}: {run.failure}"
+            label = CLIENTS[run.client].label
+            yield f'In round {run.round}, the measurement of "{label}" failed: {run.failure}'
         if run.scenario == scenario and run.errors:
             errors = ", ".join(
                 f"raised {error_type} {count} times" for error_type, count in run.errors.items()
