@@ -32,7 +32,7 @@ REQUEST_TIMEOUT_S: Final = 2.0
 _URL_ENV_VAR: Final = "AIODLOCK_URL"
 _DOCTOR_HINT: Final = "run `aiodlock doctor` for details"
 HOLDERS_ENV_VAR: Final = "AIODLOCK_HOLDERS"
-"""The environment variable that lists the holder IDs of all enclosing `aiodlock run` commands.
+"""The environment variable that lists the holder IDs of all parent `aiodlock run` processes.
 
 The IDs are separated by spaces.
 """
@@ -175,7 +175,8 @@ async def switch_to_cluster_client(
     """Return a cluster client if the server is a Redis Cluster node. Otherwise, return `client`.
 
     Raises:
-        ServerUnreachable, NotAllowedError: The server did not respond, or denied the login.
+        ServerUnreachable: The server did not respond.
+        NotAllowedError: The server denied the login.
         CommandError: The installed version of redis-py is too old to use with a cluster.
     """
     try:
@@ -190,7 +191,7 @@ async def switch_to_cluster_client(
 def create_client_from_factory(
     factory: BackendFactory, *, prefix: str, ttl: float, request_timeout: float = REQUEST_TIMEOUT_S
 ) -> LockClient:
-    """Return a lock client that creates its backends with `factory` and takes ownership of it."""
+    """Return a lock client that uses `factory`. Closing the client also closes the factory."""
     return LockClient(factory, prefix=prefix, ttl=ttl, request_timeout=request_timeout)
 
 
@@ -208,13 +209,13 @@ def redact_url(url: str) -> str:
 
 
 def check_not_held_by_parent_run(name: str, holders: Iterable[str | None]) -> None:
-    """Check that the lock is not held by an `aiodlock run` command that started this process.
+    """Raise an error if this process was started by an `aiodlock run` that holds the lock.
 
-    The check compares holder IDs instead of lock names, because the enclosing command may hold a
-    lock of the same name on another server or under another prefix.
+    The check compares holder IDs instead of lock names, because the parent process may hold a lock
+    of the same name on another server or under another prefix.
 
     Raises:
-        CommandError: An enclosing `aiodlock run` holds the lock, so waiting would deadlock.
+        CommandError: A parent `aiodlock run` process holds the lock, so waiting would deadlock.
     """
     if not set(os.environ.get(HOLDERS_ENV_VAR, "").split()).isdisjoint(holders):
         raise CommandError(

@@ -51,9 +51,8 @@ def _run(args: argparse.Namespace) -> NoReturn:
 
 
 def _check_port(port: int) -> None:
-    # Check the port before starting the server. If a password-protected Redis were already
-    # listening on it, `lock_server()` would mistake that Redis for the server that it had just
-    # started.
+    # Check the port before starting the server. `lock_server()` cannot tell its own server from a
+    # password-protected Redis that is already listening on the port.
     try:
         socket.create_server(("127.0.0.1", port)).close()
     except OSError as error:

@@ -13,8 +13,8 @@ from typing import Final, TextIO
 
 _GAP: Final = 2
 _MIN_TRUNCATED_WIDTH: Final = 8
-# Rich needs about a millisecond to render a row, and `ls --limit` allows 100,000 rows. Tables with
-# more rows than this are formatted without Rich's layout, unless they need color or truncation.
+# Rich is too slow for large tables: it takes about 1 ms per row, and `ls` can list 100,000 rows.
+# Tables with more rows than this use plain string padding, unless they need color or truncation.
 _MAX_RICH_ROWS: Final = 200
 _SHORT_ESCAPES: Final = {"\n": r"\n", "\r": r"\r", "\t": r"\t", "\x1b": r"\e", "\\": r"\\"}
 

@@ -78,9 +78,9 @@ async def paused(locks: LockClient, *, cancel_after: float = 0.5) -> AsyncIterat
 
     Args:
         locks: The client that the code under test uses.
-        cancel_after: How many seconds the code that held a lock keeps running after the pause,
-            before it is cancelled. The delay lets you test a write that happens before the holder
-            learns that it has lost the lock. `lease.check()` raises without this delay.
+        cancel_after: The delay in seconds between the end of the pause and the cancellation of the
+            lock holders. Use it to test a write that a holder makes before it learns that it has
+            lost the lock. `lease.check()` raises immediately, regardless of this delay.
 
     Yields:
         A second client on the same backend. Use it to act as another process during the pause.
@@ -116,9 +116,9 @@ async def server_unreachable(locks: LockClient, seconds: float = 0.0) -> AsyncIt
     """Simulate a server outage for one client until the block ends.
 
     The client behaves as if the outage had already lasted for `seconds`. A lease that would have
-    expired in that time is lost immediately, with the reason `UNREACHABLE`. Every other lease is
-    marked as at risk, and its remaining time is reduced by `seconds`. Those leases are extended
-    again when the block ends. `seconds` does not count toward any `wait_timeout`.
+    expired in that time is lost immediately, with the reason `UNREACHABLE`. The remaining leases
+    are marked as at risk and expire `seconds` earlier. They are extended again when the block ends.
+    The simulated time does not count toward any `wait_timeout`.
 
     Args:
         locks: The client that the code under test uses. Other clients can still reach the server.
@@ -180,8 +180,8 @@ async def _revoke_leases(
 ) -> None:
     """Mark leases as lost and remove them from the backend, without cancelling their holders.
 
-    `acquire_loops` are the client's own waiters. Any that wait for the same locks are removed from
-    the queue first, because the backend would otherwise grant the freed locks to them.
+    `acquire_loops` are the client's pending acquisitions. Those that are waiting for one of these
+    locks are removed from the queue first, so that the same client does not get the lock again.
     """
     lock_names = {controller.name for controller in controllers}
     acquisitions = [
@@ -204,9 +204,8 @@ async def _revoke_leases(
         controller.mark_lost(reason, cancel_scopes=False)
     if controllers:
         release_task = controllers[0].background.start(release_all(), "releasing")
-        # The caller may itself hold one of these leases and be cancelled because of the loss, so
-        # shield the release from cancellation. The wait needs no timeout, because each request has
-        # one.
+        # Shield the release, because the calling task is cancelled if it holds one of the lost
+        # leases. No timeout is needed here, because each request has its own timeout.
         if cancelled := await wait_shielded(release_task, timeout=math.inf):
             raise cancelled
 
@@ -260,7 +259,7 @@ def _list_request_methods(backend: Backend) -> set[str]:
 
 
 class _BorrowedFactory(BackendFactory):
-    """Lets a second client use the backend factory of the first client without closing it."""
+    """Wraps another client's backend factory. Closing the wrapper leaves that factory open."""
 
     def __init__(self, factory: BackendFactory) -> None:
         self._factory = factory

@@ -258,7 +258,7 @@ def find_installed_server(
     """Return the executable named by an environment variable, or the first suitable candidate.
 
     Args:
-        variable: The environment variable. The version of its executable is not checked.
+        variable: The name of the environment variable. If it is set, `min_version` is ignored.
         candidates: Paths, or command names to look up on `PATH`, in order of preference.
         min_version: The oldest acceptable major and minor version.
 
@@ -304,7 +304,7 @@ def _find_server_executable() -> str:
 def _make_parent_death_hook() -> Callable[[], None] | None:
     """Return a `preexec_fn` that makes the kernel kill the server when its parent dies."""
     if sys.platform != "linux":
-        return None  # Only the atexit handler stops the server on other platforms.
+        return None  # Other platforms rely on the atexit handler to stop the server.
     # Look up prctl() in the parent process. The hook below runs between fork and exec, where
     # loading a library is not safe.
     prctl = ctypes.CDLL(None).prctl
@@ -331,7 +331,7 @@ def _is_serving(port: int, pid: int) -> bool:
                 reply += chunk
                 if b"process_id:%d\r\n" % pid in reply:
                     return True
-                if reply.startswith(b"-"):  # Even an authentication error shows a running server.
+                if reply.startswith(b"-"):  # An error reply still means that the server is up.
                     return not reply.startswith(b"-LOADING")
     except OSError:
         pass

@@ -57,8 +57,8 @@ class _VirtualClock:
     def __init__(self) -> None:
         self._elapsed_s = 0.0
         self._thread = threading.current_thread()
-        # The calls to worker threads that are being awaited. A thread needs real time to do its
-        # work, so the clock runs at real speed while this set is not empty.
+        # One entry for each worker-thread call that a task is waiting for. A thread needs real time
+        # to do its work, so the clock runs at real speed while this set is not empty.
         self._thread_waits: set[object] = set()
 
     def wrap_clock(self, read: Callable[[], float]) -> Callable[[], float]:

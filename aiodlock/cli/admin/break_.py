@@ -159,7 +159,7 @@ def _print_json_result(broken: list[HolderRecord], report: LockReport) -> None:
 
 
 async def _break_lease(admin: AdminClient, name: str, lease: HolderRecord) -> bool:
-    """Force-release `lease`, but no other lease. Return False if `lease` had already ended."""
+    """Force-release this specific lease. Return False if it had already ended."""
     lock = admin.locks.lock(name) if lease.access is None else admin.locks.reader(name)
     if lease.fencing_token is not None:
         return await lock.break_lock(fencing_token=lease.fencing_token)

@@ -19,7 +19,7 @@ from aiodlock.cli.terminal import TableCell, escape_control_chars, format_durati
 
 LOCK_TABLE_HEADER: Final = ("name", "state", "holder", "ttl", "waiters", "wait", "fencing token")
 TRUNCATABLE_COLUMNS: Final = (LOCK_TABLE_HEADER.index("name"), LOCK_TABLE_HEADER.index("holder"))
-"""The columns that may be truncated. Numeric columns are excluded, as a partial number misleads."""
+"""The columns that may be truncated. Numbers are never truncated, as they could be misread."""
 # A client ID has 32 hex digits. The first 8 are enough to tell clients apart and to search logs.
 _SHORT_ID_LENGTH: Final = 8
 _UNKNOWN_TYPE: Final = "unknown type"  # The Lua script returns this if it cannot read a key's type.
@@ -44,8 +44,8 @@ class LockReport:
     def is_free(self) -> bool:
         """Whether the lock could be acquired now.
 
-        This requires that the lock has no holder and no unexpired waiter, and that no open
-        PostgreSQL transaction guards it.
+        A free lock has no holder and no unexpired waiter. On PostgreSQL, it must also not be
+        blocked by an open transaction that called `lease.guard()`.
         """
         snapshot = self.snapshot
         is_taken = snapshot.holders or snapshot.foreign_type or snapshot.undecided
@@ -55,8 +55,9 @@ class LockReport:
     def is_unused(self) -> bool:
         """Whether the lock is unused on every node, so that `ls` can omit it.
 
-        A lock is in use if it has a holder or a waiter, if a PostgreSQL transaction guards it, or
-        if its key contains data that is not a lock.
+        A lock is in use if it has a holder or a waiter, or if its key contains data that is not a
+        lock. On PostgreSQL, it is also in use while a transaction that called `lease.guard()` is
+        open.
         """
         votes = (vote for vote in self.snapshot.votes.values() if isinstance(vote, LockSnapshot))
         return not any(
@@ -66,20 +67,20 @@ class LockReport:
 
     @property
     def is_partition_group(self) -> bool:
-        """Whether the holders are the members of a partition group."""
+        """Whether this lock stores the membership list of a partition group."""
         return any(map(is_member, self.snapshot.holders))
 
     @property
     def longest_wait(self) -> float | None:
-        """How many seconds the first unexpired waiter has waited, or None if there is none."""
+        """The wait time in seconds of the first unexpired waiter, or None if no one is waiting."""
         return next((waiter.waited for waiter in self.snapshot.queue if waiter.ttl_left > 0), None)
 
     @property
     def permits(self) -> int | None:
         """The number of permits of the semaphore, or None if the lock is not a semaphore.
 
-        If the holders specified different numbers, this is the lowest. If there are no holders, the
-        numbers that the waiters specified are used.
+        Each client passes its own `permits` value, so the values may differ. This is the lowest
+        value among the holders, or among the waiters if there are no holders.
         """
         owner_tokens = [record.owner_token for record in self.snapshot.holders]
         owner_tokens = owner_tokens or [waiter.token for waiter in self.snapshot.queue]
@@ -109,7 +110,7 @@ class LockReport:
 
 
 class PartitionAssignment(TypedDict):
-    """The items that one member of a partition group holds, and how many it should hold."""
+    """The items that one member of a partition group holds, and its target number of items."""
 
     partition: str
     holder: str
@@ -175,7 +176,7 @@ def build_lock_row(report: LockReport) -> list[TableCell]:
 
 
 def format_state_column(report: LockReport) -> str:
-    """Return the text of the state column, including the holder count for a shared lock."""
+    """Return the text of the state column, such as "lock", "2 readers" or "1 of 3 permits"."""
     holder_count = report.snapshot.holder_count
     if report.kind == "readers" and report.snapshot.holders:
         return f"{holder_count} {'member' if report.is_partition_group else 'reader'}" + "s" * (
@@ -292,7 +293,7 @@ def full_report_to_json(report: LockReport) -> dict[str, Any]:
 
 
 def format_holder(record: HolderRecord) -> str:
-    """Return the holder ID for display, without the secret part of the owner token."""
+    """Return the holder ID for display. The result never includes the lease's secret."""
     if tokens.parse_lock_value(record.value):
         return tokens.parse_holder(record.owner_token)
     # This lock was acquired by another library. The stored value may be that library's secret owner
@@ -302,7 +303,7 @@ def format_holder(record: HolderRecord) -> str:
 
 
 def _is_cooldown(record: HolderRecord) -> bool:
-    """Return whether the record represents a cooldown rather than a held lease."""
+    """Return whether the record is a cooldown, which keeps a released lock unavailable."""
     return record.owner_token == tokens.make_cooldown_token(record.owner_token)
 
 
@@ -446,8 +447,8 @@ def summarize_partition_group(
 ) -> list[PartitionAssignment]:
     """Return which items each member of a partition group holds, based on the locks in `reports`.
 
-    Members come first, from oldest to newest. They are followed by clients that are no longer
-    members but still hold items.
+    The list starts with the current members, in the order in which they joined. They are followed
+    by former members that still hold items.
     """
     members, item_prefix = (
         [format_holder(record) for record in list_members_by_age(group.snapshot)],
@@ -463,7 +464,7 @@ def summarize_partition_group(
             holder = format_holder(report.snapshot.holders[0])
             items_by_holder.setdefault(holder, []).append(report.name.removeprefix(item_prefix))
     count, quotas = sum(map(len, items_by_holder.values())), dict.fromkeys(items_by_holder, 0)
-    for rank, member in enumerate(members):  # A client may be a member more than once.
+    for rank, member in enumerate(members):  # A client may join a group more than once.
         quotas[member] += compute_quota(count, len(members), rank)
     return [
         PartitionAssignment(

@@ -130,8 +130,8 @@ async def _watch(
 ) -> None:
     """Refresh and display the list of locks until `stopped` is set.
 
-    If the server is unreachable for the first query, the error is raised. If a later query cannot
-    reach the server, the previous list is displayed together with the error message.
+    If the first query cannot reach the server, this function raises the error. If a later query
+    cannot, the previous list is displayed together with the error message.
     """
     listing, error_message = await list_locks(admin, args.pattern, limit=args.limit), ""
     elapsed = 0.0

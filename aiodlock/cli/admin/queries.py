@@ -46,7 +46,7 @@ class LockListing:
 
 @dataclass(frozen=True, slots=True)
 class AdminClient:
-    """A lock client, with the redacted URLs that identify its servers in the output."""
+    """Queries locks for the CLI, and stores the server URLs (redacted) for use in messages."""
 
     locks: LockClient
     addresses: Sequence[str]
@@ -67,7 +67,9 @@ class AdminClient:
     async def fetch_listing(self, pattern: str, limit: int) -> LockListing:
         """Return the state of up to `limit` locks whose names match `pattern`.
 
-        Raises the same errors as `fetch_report()`.
+        Raises:
+            ServerUnreachable: The server, or a majority of the nodes, did not respond.
+            NotAllowedError: The server denied the login or a command.
         """
         with self._translate_errors(pattern):
             names, is_truncated, errors = await get_backend(self.locks).list_names(
@@ -121,7 +123,7 @@ async def open_admin_client(args: argparse.Namespace) -> AsyncIterator[AdminClie
 
 
 async def list_locks(admin: AdminClient, pattern: str, *, limit: int) -> LockListing:
-    """List the matching locks, and the assignments of any partition groups among them.
+    """List the matching locks. For partition groups, also list the items of each member.
 
     Args:
         admin: The client to query.
@@ -129,14 +131,16 @@ async def list_locks(admin: AdminClient, pattern: str, *, limit: int) -> LockLis
         limit: The maximum number of locks to return.
 
     Raises:
-        ServerUnreachable, NotAllowedError: As for `AdminClient.fetch_report()`.
+        ServerUnreachable: The server, or a majority of the nodes, did not respond.
+        NotAllowedError: The server denied the login or a command.
     """
     listing = await admin.fetch_listing(pattern, limit)
     assignments: list[PartitionAssignment] = []
     for group in (report for report in listing.reports if report.is_partition_group):
         group_listing = listing
-        # The lock of each item is named "GROUP:ITEM". If the pattern matched the group and ends
-        # with "*", a complete listing already includes these locks. Otherwise, fetch them.
+        # Each item of a partition group has its own lock, named "GROUP:ITEM". A pattern that ends
+        # with "*" matches those names too. Fetch the item locks separately if the pattern has
+        # another ending or the listing was truncated.
         if not (listing.is_complete and pattern.endswith("*")):
             group_listing = await admin.fetch_listing(
                 f"{glob.escape(group.name)}:*", _MAX_PARTITION_ITEMS

@@ -109,7 +109,7 @@ class _LockPoller:
         """Poll until the lock is free or the deadline passes, and return its last state.
 
         Raises:
-            CommandError: The key is not a lock, or an enclosing `aiodlock run` holds the lock.
+            CommandError: The key is not a lock, or a parent `aiodlock run` process holds the lock.
         """
         # Even without a deadline, an outage cannot keep this loop running forever. `_poll()` raises
         # an error once the server has been unreachable for `_MAX_OUTAGE_S`.
@@ -127,7 +127,7 @@ class _LockPoller:
             await asyncio.sleep(min(compute_poll_delay(report), max(0.0, self._deadline - now)))
 
     async def _poll(self) -> LockReport | None:
-        """Return the lock's state, or None if the server is unreachable and polling continues."""
+        """Return the lock's state, or None if the server is temporarily unreachable."""
         try:
             if self._admin is None:
                 self._admin = await self._stack.enter_async_context(open_admin_client(self._args))
@@ -149,7 +149,7 @@ class _LockPoller:
         return report
 
     def _report_progress(self, report: LockReport) -> None:
-        """Print the lock's state on the first call. Later, log at INFO if the holder changes."""
+        """Print the lock's initial state, and log each later change of holder at INFO level."""
         owner = report.snapshot.holders[0].owner_token if report.snapshot.holders else ""
         if self._reported_owner is None:
             print_status(

@@ -1,4 +1,4 @@
-"""PostgreSQL support for the demo, where the naive locks are rows in a table."""
+"""PostgreSQL support for the demo: simple table-based locks to compare with aiodlock."""
 
 from __future__ import annotations
 

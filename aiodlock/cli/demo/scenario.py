@@ -121,7 +121,7 @@ def _prepare_demo_redis(url: str, prefix: str) -> Iterator[str]:
 def _run_scenario(
     lock: str, url: str, prefix: str, seconds: float, progress: Progress
 ) -> list[Interval]:
-    """Run the workers with `lock` for about `seconds`, and return the periods when it was held."""
+    """Test one lock implementation for about `seconds`, and return when each worker held it."""
     pool = _WorkerPool(lock, url, prefix, progress)
     try:
         pool.run_until(lambda: len({interval.worker for interval in pool.history}) == _WORKER_COUNT)
@@ -159,9 +159,9 @@ def _run_scenario(
 
 
 def _is_result_conclusive(lock: str, history: Sequence[Interval]) -> bool:
-    """Return whether `history` shows how `lock` handles both a killed holder and a long job."""
+    """Return whether the demo has collected enough data to judge the lock implementation."""
     if lock.endswith("no expiry"):
-        return True  # No worker can acquire this lock after its holder is killed.
+        return True  # The killed worker holds this lock forever, so more rounds would add no data.
     _, _, overlap_cell, recovery_cell, _ = build_result_row(lock, history)
     conclusive_styles = (CellStyle.GOOD, CellStyle.BAD) if lock == "aiodlock" else (CellStyle.BAD,)
     return recovery_cell.style is CellStyle.GOOD and overlap_cell.style in conclusive_styles
@@ -253,9 +253,10 @@ class Interval:
 
 
 def find_overlaps(history: Iterable[Interval]) -> list[tuple[Interval, Interval]]:
-    """Return `(earlier, later)` for each interval that started before an earlier one ended.
+    """Return pairs of intervals during which two workers held the lock at the same time.
 
-    An interval that starts exactly when another ends is not an overlap.
+    Each pair is ordered by start time. Two intervals do not overlap if one starts exactly when the
+    other ends.
     """
     pairs: list[tuple[Interval, Interval]] = []
     last: Interval | None = None  # The interval with the latest end so far.

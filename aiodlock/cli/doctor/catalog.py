@@ -47,7 +47,7 @@ class FindingKind:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of a check. `address` is "" if the finding applies to a whole quorum."""
+    """The result of a check. `address` is empty if it concerns a Redlock quorum as a whole."""
 
     kind: FindingKind
     text: str
@@ -59,7 +59,7 @@ def build_findings(
 ) -> list[Finding]:
     """Convert a backend's observations to findings.
 
-    An observation that has no server address is given `default_address`.
+    `default_address` is used for observations that do not specify a server.
     """
     return [
         Finding(FINDING_KINDS[finding_id], text, default_address if address is None else address)
@@ -80,7 +80,7 @@ CHECKS: Final = (
 
 
 def _load_catalog() -> dict[str, FindingKind]:
-    """Return all finding kinds by ID. For each check, add a kind that means the check passed."""
+    """Return all finding kinds by ID, including an `ok` kind for each check."""
     folders = (resources.files(__package__), *resources.files("aiodlock._backends").iterdir())
     files = [folder / "diagnostics.toml" for folder in folders]
     text = "".join(file.read_text("utf-8") for file in files if file.is_file())

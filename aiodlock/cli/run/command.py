@@ -247,7 +247,7 @@ def _parse_command(args: argparse.Namespace) -> list[str]:
 def _build_periodic_job_runner(
     client: LockClient, args: argparse.Namespace
 ) -> functools.partial[Coroutine[Any, Any, None]]:
-    """Return `client.run` with all arguments bound except the job function."""
+    """Return a partial of `client.run` that takes the function to run periodically."""
     incompatible = (args.wait, args.hold_at_least, args.permits)
     if any(option is not None for option in incompatible) or args.reader or args.writer:
         raise ValueError(
@@ -258,7 +258,7 @@ def _build_periodic_job_runner(
     async def noop(lease: Lease) -> None: ...
 
     run = functools.partial(client.run, args.name, every=args.every, max_hold=args.max_hold)
-    run(noop).close()  # Validate the arguments, then discard the coroutine unstarted.
+    run(noop).close()  # Validate the arguments without running the coroutine.
     return run
 
 

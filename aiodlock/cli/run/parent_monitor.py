@@ -1,11 +1,12 @@
 """The monitor, a helper process that kills the command if `aiodlock run` dies.
 
-The monitor starts before the command, with all signals blocked. It leads the process group that the
-command joins.
+The monitor starts before the command, with all signals blocked. It creates a new process group, and
+the command is then started in that group.
 
 The monitor's stdin is a private pipe, to which `aiodlock run` writes the command's PID. When
 `aiodlock run` exits for any reason, the pipe reaches EOF and the monitor kills the command. If the
-command exits normally, `aiodlock run` kills the monitor before the command's PID can be reused.
+command exits first, `aiodlock run` kills the monitor, so that the monitor cannot kill an unrelated
+process that reuses the PID.
 
 This script does not import aiodlock, so it needs only about 4 MB of memory and 20 ms of CPU time at
 startup.

@@ -62,7 +62,7 @@ async def spawn_child(
                 command, environment, monitor, terminal, signal_handler, can_resume
             )
         except OSError as error:
-            # Like a shell, report "not found" also for a script whose interpreter is missing.
+            # A script whose interpreter is missing also counts as "not found", as in a shell.
             is_missing = isinstance(error, FileNotFoundError)
             exit_code = ExitCode.NOT_FOUND if is_missing else ExitCode.NOT_EXECUTABLE
             raise CommandError(f"{command[0]}: {error.strerror}", exit_code) from None
@@ -78,7 +78,7 @@ async def spawn_child(
 class ParentMonitor:
     """Starts and stops the monitor, a helper process that kills the command if this process dies.
 
-    The monitor leads the process group that the command joins, so its PID is also the group ID.
+    The command runs in the monitor's process group, so the group ID is the monitor's PID.
     """
 
     def __enter__(self) -> Self:
@@ -187,8 +187,8 @@ class ChildProcess:
     def _send_signal(self, signum: Signals) -> None:
         """Send a signal to the command's process group.
 
-        Signals in `PROCESS_ONLY_SIGNALS` are meant for the command alone, so they are not sent to
-        the group that it shares with the monitor.
+        Signals in `PROCESS_ONLY_SIGNALS` are meant for the command alone, so they bypass the
+        monitor's process group.
         """
         # A suspended process cannot handle SIGTERM or SIGHUP until it is resumed. Follow these
         # signals with SIGCONT, as shells and init systems do.
@@ -216,8 +216,8 @@ class ChildProcess:
             code = os.waitstatus_to_exitcode(status)
             self.exit_status.set_result(code if code >= 0 else 128 - code)
         elif self._is_monitored:
-            # WNOWAIT leaves a dead monitor unreaped. This stops the system from reusing the
-            # monitor's PID, which is also the ID of the command's process group.
+            # WNOWAIT checks whether the monitor has exited without reaping it. The monitor's PID
+            # must not be reused yet, because it is also the ID of the command's process group.
             wait_flags = os.WEXITED | os.WNOHANG | os.WNOWAIT
             if os.waitid(os.P_PID, self._pgid, wait_flags):
                 self._is_monitored = False
@@ -229,8 +229,8 @@ class ChildProcess:
     def _on_stopped(self, signum: Signals) -> None:
         """Respond to the command being suspended by `signum`.
 
-        If the command needs the terminal, lend it the terminal and resume it. If that is not
-        possible, or if the user pressed Ctrl-Z, suspend this process too. A command that was
+        If the command tried to use the terminal, move the command to the foreground and resume it.
+        If that fails, or if the user pressed Ctrl-Z, suspend this process too. A command that was
         suspended with SIGSTOP stays suspended.
         """
         if signum in _TTY_ACCESS_SIGNALS and self._terminal.lend():
@@ -242,9 +242,9 @@ class ChildProcess:
         pgid = os.getpgrp() if self._terminal.reclaim() else 0
         if suspend_process(pgid):
             return  # This process was resumed. The SIGCONT handler will resume the command.
-        # This process could not be suspended, because no shell controls its process group. No shell
-        # will resume the command either, so resume it here. If the command is waiting for the
-        # terminal, send SIGHUP first, as the kernel does for an orphaned process group.
+        # The kernel did not suspend this process, because its process group is orphaned (no shell
+        # controls it). Without a shell, the command would stay suspended forever, so resume it
+        # here. If the command is waiting for the terminal, send SIGHUP first, as the kernel would.
         if signum in _TTY_ACCESS_SIGNALS:
             self._send_signal(Signals.SIGHUP)
         self._resume()

@@ -30,15 +30,15 @@ class SignalHandler:
     process and the command. However, `CHILD_STATE_SIGNALS` are always handled, because they are
     needed to detect that the command has ended.
 
-    A signal that the parent process had blocked is unblocked and handled in this process, but stays
-    blocked in the command.
+    If a signal was blocked at startup, this process unblocks and handles it. The command still
+    starts with that signal blocked.
     """
 
     def __init__(self) -> None:
         self.first_signal: Signals | None = None
         """The first signal received."""
         self.shutdown_signal: Signals | None = None
-        """The most recent signal in `SHUTDOWN_SIGNALS`. Once it is set, `--every` stops."""
+        """The last shutdown signal received, if any. It ends the loop of `run --every`."""
         self._listener: Callable[[Signals], object] | None = None
         self._loop = asyncio.get_running_loop()
         self._handled: list[Signals] = []
@@ -81,18 +81,19 @@ class SignalHandler:
 
 
 class ControllingTerminal:
-    """A context manager for lending this process's terminal, if any, to the process group `pgid`.
+    """A context manager that lets the process group `pgid` use this process's terminal.
 
-    Entering it blocks SIGTTOU until the enclosing `SignalHandler` exits. Otherwise, SIGTTOU could
-    suspend this process while it holds a lease. The kernel sends that signal to a background
-    process that takes back the terminal, or that writes to the terminal when `stty tostop` is set.
+    While that group is in the foreground, this process is in the background. The kernel suspends a
+    background process with SIGTTOU if it changes the foreground group, or if it prints while `stty
+    tostop` is set. A suspended process cannot extend its lease, so entering this context manager
+    blocks SIGTTOU. The enclosing `SignalHandler` restores the signal mask on exit.
     """
 
     def __init__(self, pgid: int) -> None:
         self._pgid = pgid
         self._fd: int | None = None
         self.was_requested = False
-        """Whether `lend()` was called. If so, the terminal is lent again after Ctrl-Z and `fg`."""
+        """Whether the command needs the terminal, and so must be resumed in the foreground."""
         self._is_lent = False
 
     def __enter__(self) -> Self:
@@ -136,7 +137,7 @@ def is_interactive() -> bool:
 
 
 def interrupt_process_group() -> None:
-    """Send SIGINT to this process group, so that Ctrl-C also ends an enclosing script or loop.
+    """Send SIGINT to this process group, so that Ctrl-C also stops the calling shell script.
 
     The terminal sends SIGINT only to the foreground process group, which belongs to the command. A
     script that started `aiodlock run` would otherwise not notice Ctrl-C.
@@ -166,8 +167,8 @@ def suspend_process(pgid: int) -> bool:
             os.killpg(pgid, signal.SIGTSTP)
         else:
             os.kill(os.getpid(), signal.SIGTSTP)
-        # SIGCONT resumes a process even while the signal is blocked, and then remains pending. A
-        # pending SIGCONT therefore shows that this process was suspended and resumed.
+        # SIGCONT is blocked here. A blocked SIGCONT still resumes the process, but stays pending.
+        # If it is pending, this process must have been suspended and then resumed.
         return signal.SIGCONT in signal.sigpending()
     finally:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCONT})

@@ -26,9 +26,9 @@ from aiodlock.cli.run.process import ChildProcess, spawn_child
 from aiodlock.cli.run.signals import FATAL_SIGNALS, SignalHandler
 
 # If the lease is about to expire, the command receives SIGTERM early, so that it can exit while the
-# lock is still held. The time from SIGTERM to the expiry is the grace period. It is at most 5 s and
-# at most a third of the TTL, so the watchdog has another third of the TTL to retry a failed
-# extension.
+# lock is still held. The time from SIGTERM to the expiry is the grace period. It is 5 s or a third
+# of the TTL, whichever is shorter. This leaves the watchdog at least a third of the TTL to retry a
+# failed extension before SIGTERM is sent.
 _MAX_GRACE_S: Final = 5.0
 _GRACE_RATIO: Final = 1 / 3
 # SIGKILL is sent when this fraction of the grace period remains, so that it takes effect before the
@@ -49,7 +49,8 @@ async def run_once_with_lock(client: LockClient, lock: Lock, command: Sequence[s
         command: The program and its arguments.
 
     Raises:
-        CommandError, LockError: The command was not started.
+        LockError: The lock could not be acquired.
+        CommandError: The command could not be started.
     """
     with SignalHandler() as signal_handler:
         async with client:
@@ -76,7 +77,7 @@ async def run_periodically(
 
     Args:
         client: The client, which is closed afterwards.
-        job: `client.run` with all arguments bound except the job function.
+        job: A partial of `client.run` that takes the function to run periodically.
         command: The program and its arguments.
 
     Raises:
@@ -94,9 +95,8 @@ async def run_periodically(
             status = await _run_command(command, lease, signal_handler)
             if signal_handler.shutdown_signal is not None:
                 stop(signal_handler.shutdown_signal)
-                # The command was interrupted by the signal, so this run must not count as
-                # completed. Instead of returning, wait for the cancellation that `stop()` has
-                # requested.
+                # Returning would mark this run as completed, even though the signal interrupted the
+                # command. Wait here until `stop()` cancels this task.
                 if status != 0:
                     await asyncio.get_running_loop().create_future()
             elif status != 0:
@@ -145,10 +145,10 @@ async def _run_command(
 ) -> int | None:
     """Run `command`, and return its exit code, or None if it was stopped because the lease ended.
 
-    If this coroutine is cancelled, the command receives SIGTERM. The command is killed if it is
-    still running after at most `_LOST_GRACE_S`.
+    If this coroutine is cancelled, the command receives SIGTERM, followed by SIGKILL within
+    `_LOST_GRACE_S` seconds.
     """
-    # Give the command the holder ID, but not the owner token, which is secret.
+    # Pass only the public holder ID to the command. The lease's owner token is a secret.
     environment = os.environ | {
         "AIODLOCK_NAME": lease.name,
         "AIODLOCK_FENCING_TOKEN": str(lease.fencing_token),

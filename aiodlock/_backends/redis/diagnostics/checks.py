@@ -58,7 +58,7 @@ _PROBE_PURPOSES: Final = {
 def run_checks(
     facts: ServerFacts, config: DiagnosticsConfig, *, is_quorum_node: bool = False
 ) -> list[DiagnosticResult]:
-    """Run all checks on the facts about one server.
+    """Run all checks on the data collected from one server.
 
     Args:
         facts: The data collected from the server.
@@ -233,8 +233,7 @@ def _check_clock(facts: ServerFacts) -> _CheckResults:
         direction = "ahead of" if offset_s > 0 else "behind"
         yield "clock-offset", f"{abs(offset_s):.1f} s {direction} the local clock"
     else:
-        # Never report an offset smaller than the measurement error, because it would be
-        # meaningless.
+        # The offset is only known to within the measurement error, so report the larger of the two.
         yield (
             "clock",
             f"within {format_seconds(max(abs(offset_s), uncertainty_s))} of the local clock",

@@ -70,9 +70,9 @@ async def collect_facts(url: str, config: DiagnosticsConfig) -> ServerFacts:
     facts = ServerFacts(redact_redis_url(url))
     probe = ProbeConnection(url, config, facts)
     try:
-        # There are two time limits. This timeout interrupts a reply that the server sends very
-        # slowly. `ProbeConnection` also checks a deadline before each command, because redis-py on
-        # Python 3.11 occasionally swallows the cancellation from this timeout.
+        # This timeout interrupts a reply that the server sends very slowly. On Python 3.11,
+        # redis-py occasionally swallows the resulting cancellation. As a fallback,
+        # `ProbeConnection` also checks a deadline before each command.
         async with asyncio.timeout(PROBE_TIMEOUT_S + config.request_timeout):
             await _run_probes(probe)
     except (ProbeTimeoutError, TimeoutError):
@@ -154,7 +154,7 @@ def classify_error(error: BaseException, *, has_responded: bool) -> tuple[Failur
 
 
 async def _ping(probe: ProbeConnection) -> None:
-    """Log in and ping the server. Raise an error only if later commands would fail too."""
+    """Log in and ping the server. A permission error from PING is ignored."""
     await probe.log_in()
     try:
         await probe.redis.execute_command("PING")  # type: ignore[no-untyped-call]

@@ -59,9 +59,9 @@ class ProbeConnection:
     async def log_in(self) -> None:
         """Check that a lock client could log in, then open the connection for the diagnostics.
 
-        The diagnostic connection always uses RESP2. If the URL has a password but the server does
-        not require one, a RESP2 login fails even though the lock client's login may succeed. In
-        that case, this method reconnects without credentials.
+        The diagnostic connection always uses RESP2. With RESP2, a server that requires no password
+        rejects a login that includes one. If that happens, this method reconnects without
+        credentials.
         """
         lock_redis = Redis.from_url(self._url)
         _set_timeouts(lock_redis, self.config.request_timeout)
@@ -141,7 +141,7 @@ def _set_timeouts(redis: Redis, request_timeout: float) -> None:
 
 
 async def _connect(redis: Redis) -> None:
-    """Open a connection without running a command, so that only connecting or login can fail."""
+    """Connect and log in, without running any other command."""
     pool = redis.connection_pool
     await pool.release(await pool.get_connection())  # type: ignore[no-untyped-call]
 

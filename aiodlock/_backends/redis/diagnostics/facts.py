@@ -78,7 +78,7 @@ class ServerFacts:
         unavailable: The error for each command that could not be used.
         clock, clock_later: The clock offset at the start and at the end of the probe.
         denied: The server's error for each missing ACL rule.
-        failed: The error for required commands that are permitted but fail.
+        failed: The errors from required commands that failed for a reason other than permissions.
         write_error: The error from the test write, "" if it succeeded, or None if not attempted.
         message_delays_s: The delivery time of each test message, or None if not attempted.
         message_error: The reason that messages were not delivered, or "".

@@ -29,7 +29,7 @@ _MAX_WAITERS: Final = 100
 
 # The Redis data types that a key may have, by the suffix of the key's name.
 _TYPES_BY_SUFFIX: Final = {
-    "": ("string", "zset"),  # A string for an exclusive lock, a zset for a shared lock.
+    "": ("string", "zset"),  # A zset for read-write locks and semaphores, otherwise a string.
     ":fence": ("string",),
     ":queue": ("zset",),
     ":alive": ("zset",),
@@ -140,6 +140,6 @@ async def _is_abandoned_queue(probe: ProbeConnection, queue: str) -> bool:
         return False
     now_ms = int(server_time[0]) * 1000 + int(server_time[1]) // 1000
     scores = await probe.execute_many(*(("ZSCORE", f"{lock}:alive", waiter) for waiter in waiters))
-    # A waiter that has no expiry time in the `alive` key may still be running, so it does not count
-    # as expired. A later poll will give it an expiry time.
+    # The `:alive` sorted set stores each waiter's expiry time. A waiter that is missing from it may
+    # still be running, so do not treat that waiter as expired.
     return all(isinstance(score, str) and float(score) < now_ms for score in scores)

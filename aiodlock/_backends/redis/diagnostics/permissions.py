@@ -107,8 +107,8 @@ def _find_denied_rules(
         if not isinstance(translate_error(reply, ""), NotAllowedError):
             continue
         message = str(reply)
-        # Ignore an error about a command that the script calls, because each of those commands is
-        # also tested on its own.
+        # A script also fails if a command inside it is denied. Skip such errors, because each of
+        # those commands is tested separately.
         if command[0].startswith("EVAL") and command[0].lower() not in message.lower():
             continue
         denied[_infer_missing_acl_rule(command, message, prefix)] = message

@@ -13,7 +13,8 @@ from .facts import ServerFacts
 def run_quorum_checks(nodes: Sequence[ServerFacts]) -> list[DiagnosticResult]:
     """Return the problems that make `nodes` unsuitable as a Redlock quorum.
 
-    If there are none, return one finding that says how many nodes can fail.
+    If there are no problems, return a single finding with the number of node failures that the
+    quorum can tolerate.
     """
     checks = (_check_availability, _check_node_count, _check_node_independence, _check_topology)
     findings = [
