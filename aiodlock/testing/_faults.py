@@ -58,7 +58,8 @@ async def lose_lease(locks: LockClient, name: str, *, wait_timeout: float = 2.0)
                 controller.name for controller in _list_held_lease_controllers(runtime)
             )
             raise TimeoutError(
-                f"Timed out waiting for the client to acquire {name!r}; it holds {held_names[:10]}"
+                f"Timed out waiting for the client to acquire {name!r}"
+                f" (locks currently held: {held_names[:10]})"
             )
         await asyncio.sleep(_POLL_INTERVAL_S)
     runtime.loop.call_soon(_cancel_lease_holders, controllers)

@@ -298,7 +298,7 @@ async def test_pending_ticket_can_be_shown_and_broken(cli: CliRunner, locks: Loc
         ticket = await lease.hand_over(within=3600 + 50)
     listed, result = await cli("ls"), await cli("show", "job")
     assert re.search(r"job +ticket +\S+ +1 h 0 min", listed.out)
-    assert "(handed over; the ticket has not been adopted yet)" in result.out
+    assert "(being transferred; waiting for another process to adopt it)" in result.out
     found = (await cli("show", "job", "--json")).json
     assert (found["kind"], found["holder"]) == ("ticket", lease.holder)
     secret = lease.owner_token.rpartition(":")[2]
@@ -442,7 +442,7 @@ async def test_break_of_free_lock_exits_3(
 ) -> None:
     """This also applies if the holder releases the lock before the user confirms."""
     result = await cli("break", "a", "--yes")
-    assert (result.code, "nothing to break" in result.err) == (3, True)
+    assert (result.code, "nothing to break: 'a' is free" in result.err) == (3, True)
     assert (await cli("break", "a", "--yes", "--json")).json["broken"] == []
     await redis.set("aiodlock:{a}", f"{TOKEN_A}/1795992912345600", px=60_000)
     with BlockingRedis.from_url(server.url) as admin:
@@ -481,7 +481,7 @@ async def test_break_does_not_affect_holder_that_acquired_during_prompt(
         monkeypatch.setattr(sys, "stdin", FakeStdin("y\n", swap))
         result = await cli("break", "a")
     assert result.code == 4
-    assert "nothing was broken" in result.err
+    assert "nothing to break: the lease had already ended" in result.err
     assert await redis.get("aiodlock:{a}") == value
 
 
@@ -515,7 +515,7 @@ async def test_break_with_wrong_fencing_token_fails(cli: CliRunner, locks: LockC
         number = str(lease.fencing_token - 1)
         result = await cli("break", "a", "--yes", "--fencing-token", number)
         assert result.code == 4
-        assert f"nothing was broken: no current lease has fencing token {number}" in result.err
+        assert f"nothing to break: no current lease has fencing token {number}" in result.err
         assert f"fencing token: {lease.fencing_token}" in result.err
         await lease.extend()
         result = await cli("break", "a", "--yes", "--fencing-token", str(lease.fencing_token))

@@ -141,7 +141,9 @@ async def test_fault_cancelled_at_any_step_leaves_client_usable(
 
 async def test_fault_helpers_reject_invalid_use(locks: LockClient) -> None:
     async with locks.lock("report") as lease:
-        with pytest.raises(TimeoutError, match=r"to acquire 'typo'; it holds \['report'\]"):
+        with pytest.raises(
+            TimeoutError, match=r"to acquire 'typo' \(locks currently held: \['report'\]\)"
+        ):
             await lose_lease(locks, "typo", wait_timeout=0)
         with pytest.raises(TypeError, match="must be a LockClient; got Lease"):
             await lose_lease(lease, "report")  # type: ignore[arg-type]

@@ -97,7 +97,7 @@ def _report_no_lease_to_break(report: LockReport, args: argparse.Namespace) -> i
     )
     print_status(
         args,
-        f"nothing was broken: {reason}; {name} is {summarize_report(report)}"
+        f"nothing to break: {reason}; {name} is {summarize_report(report)}"
         f" (current fencing token: {current_tokens})",
     )
     return _EXIT_OTHER_HOLDER
@@ -145,8 +145,7 @@ async def _break_leases(args: argparse.Namespace, leases: tuple[HolderRecord, ..
         return 0
     print_status(
         args,
-        f"nothing was broken: the lease had already ended; {name} is now"
-        f" {summarize_report(report)}",
+        f"nothing to break: the lease had already ended; {name} is now {summarize_report(report)}",
     )
     return _EXIT_OTHER_HOLDER if report.snapshot.holders else _EXIT_NOT_HELD
 

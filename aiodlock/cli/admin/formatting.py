@@ -238,7 +238,7 @@ def summarize_report(report: LockReport) -> str:
     if snapshot.guard_pids:
         return f"guarded by {_describe_blocking_transaction(snapshot.guard_pids[0])}"
     if snapshot.undecided:
-        return "in an unknown state (unreachable nodes may have a holder)"
+        return "in an unknown state (the lock may be held on unreachable nodes)"
     return "free" if report.is_free else f"not held, {snapshot.waiters} waiting"
 
 
@@ -293,7 +293,7 @@ def full_report_to_json(report: LockReport) -> dict[str, Any]:
 
 
 def format_holder(record: HolderRecord) -> str:
-    """Return the holder ID for display. The result never includes the lease's secret."""
+    """Return the holder ID for display. This is the public part of the lease's owner token."""
     if tokens.parse_lock_value(record.value):
         return tokens.parse_holder(record.owner_token)
     # This lock was acquired by another library. The stored value may be that library's secret owner
@@ -342,7 +342,7 @@ def _format_other_holder_count(snapshot: LockSnapshot) -> str:
 
 def _describe_free_state(report: LockReport) -> str:
     if report.snapshot.undecided:
-        return "unknown (unreachable nodes may have a holder)"
+        return "unknown (the lock may be held on unreachable nodes)"
     if report.is_free:
         return "free" + _format_no_majority_note(report.snapshot)
     return f"not held, reserved for the first waiter ({report.kind})"
@@ -365,7 +365,7 @@ def _build_holder_fields(record: HolderRecord) -> list[tuple[str, str]]:
     access_note = f", {record.access}" if record.access in ("reading", "writing") else ""
     state_note = " (released; in cooldown until the TTL expires)" if _is_cooldown(record) else ""
     if is_ticket(record.value):
-        state_note = " (handed over; the ticket has not been adopted yet)"
+        state_note = " (being transferred; waiting for another process to adopt it)"
     return [
         ("holder", escape_control_chars(format_holder(record)) + access_note + state_note),
         (

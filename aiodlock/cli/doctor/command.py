@@ -51,7 +51,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         type=_parse_ttl,
         default=30.0,
         metavar="SECONDS",
-        help="the lock TTL that your application uses; some checks compare their results with it"
+        help="the lock TTL that your application uses, for judging results such as latency"
         " (default: %(default)g)",
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON")

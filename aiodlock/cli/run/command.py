@@ -100,8 +100,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         type=float,
         metavar="SECONDS",
         help="run COMMAND every SECONDS (at least 0.1) on one machine at a time. A failed run is"
-        " retried sooner. With this option, aiodlock keeps running until a signal stops it, so"
-        " start it as a service on each machine",
+        " retried with backoff. With this option, aiodlock keeps running until a signal stops it,"
+        " so start it as a service on each machine",
     )
     _add_wait_options(parser)
     _add_lease_options(parser)
@@ -153,8 +153,8 @@ def _add_lease_options(parser: argparse.ArgumentParser) -> None:
         "--max-hold",
         type=float,
         metavar="SECONDS",
-        help="maximum time to hold the lock; must be at least --ttl. If COMMAND is still running,"
-        " it is terminated before this limit, as if the lease were lost",
+        help="maximum time to hold the lock; must be at least --ttl. If COMMAND is still running"
+        " shortly before this limit, it receives SIGTERM and then SIGKILL",
     )
     group.add_argument(
         "--hold-at-least",
