@@ -21,7 +21,7 @@ def filter_names(names: Iterable[str | None], pattern: str) -> set[str]:
     return {name for name in names if name is not None and fnmatch.fnmatchcase(name, pattern)}
 
 
-def build_listing(
+def build_name_listing(
     names: Iterable[str], pattern: str, limit: int, errors: Mapping[str, str] | None = None
 ) -> NameListing:
     """Return the first `limit` names that match `pattern`, in sorted order."""

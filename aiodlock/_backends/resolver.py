@@ -75,12 +75,12 @@ class AddressRotation:
         """The address in use, or the next one to try."""
         return self._addresses[0]
 
-    def skip(self, address: ServerAddress) -> None:
+    def advance_past(self, address: ServerAddress) -> None:
         """Switch to the next address after `address` failed, unless it is no longer current."""
         if address == self.current:
             self._addresses.rotate(-1)
 
-    async def refresh(self) -> ServerAddress:
+    async def resolve_current(self) -> ServerAddress:
         """Resolve the current host name again, and return the address to connect to.
 
         Addresses that were already known keep their order, so an address that recently failed is
@@ -100,13 +100,13 @@ class AddressRotation:
         return next(address for address in self._addresses if address in resolved)
 
 
-class FixedAddress(AddressRotation):
+class SingleAddressRotation(AddressRotation):
     """An `AddressRotation` with a single address, used to connect to one specific server."""
 
     def __init__(self, address: ServerAddress) -> None:
         self._addresses = deque([address])
 
-    async def refresh(self) -> ServerAddress:
+    async def resolve_current(self) -> ServerAddress:
         return self.current
 
 

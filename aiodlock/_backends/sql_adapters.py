@@ -21,7 +21,7 @@ class SqlAdapter(Protocol):
     placeholders: tuple[str, str, str]
     """The placeholders for a statement's first three parameters."""
 
-    def is_transactional(self) -> bool:
+    def will_use_transaction(self) -> bool:
         """Return whether the next statement would run in a transaction. Does no I/O."""
 
     def in_transaction(self) -> bool:
@@ -37,28 +37,30 @@ async def create_sql_adapter(connection: object) -> SqlAdapter:
     No database driver is imported here. If the user has a connection from a driver, that driver
     must already be in `sys.modules`.
     """
-    if _is_instance(connection, "sqlalchemy.ext.asyncio", "AsyncSession", "async_scoped_session"):
+    if _is_driver_instance(
+        connection, "sqlalchemy.ext.asyncio", "AsyncSession", "async_scoped_session"
+    ):
         connection = await connection.connection()  # type: ignore[attr-defined]
-    if _is_instance(connection, "sqlalchemy.ext.asyncio", "AsyncConnection"):
+    if _is_driver_instance(connection, "sqlalchemy.ext.asyncio", "AsyncConnection"):
         return await _SqlAlchemyAdapter.from_connection(connection)
     return _create_driver_adapter(connection)
 
 
 def _create_driver_adapter(connection: object) -> SqlAdapter:
-    if _is_instance(connection, "asyncpg", "Connection"):
+    if _is_driver_instance(connection, "asyncpg", "Connection"):
         return _AsyncpgAdapter(connection)
-    if _is_instance(connection, "asyncpg.pool", "PoolConnectionProxy"):
+    if _is_driver_instance(connection, "asyncpg.pool", "PoolConnectionProxy"):
         return _AsyncpgAdapter(connection)
-    if _is_instance(connection, "psycopg", "AsyncConnection"):
+    if _is_driver_instance(connection, "psycopg", "AsyncConnection"):
         return _PsycopgAdapter(connection)
-    if _is_instance(connection, "aiosqlite", "Connection"):
+    if _is_driver_instance(connection, "aiosqlite", "Connection"):
         return _AiosqliteAdapter(connection)
-    if _is_instance(connection, "sqlite3", "Connection"):
+    if _is_driver_instance(connection, "sqlite3", "Connection"):
         return _SqliteAdapter(connection)
     raise TypeError(f"{_SUPPORTED_CONNECTIONS}; got {connection!r}")
 
 
-def _is_instance(connection: object, module_name: str, *class_names: str) -> bool:
+def _is_driver_instance(connection: object, module_name: str, *class_names: str) -> bool:
     module = sys.modules.get(module_name)
     classes = tuple(getattr(module, name) for name in class_names if hasattr(module, name))
     return isinstance(connection, classes)
@@ -70,7 +72,7 @@ class _AsyncpgAdapter:
     def __init__(self, connection: Any) -> None:
         self._connection = connection
 
-    def is_transactional(self) -> bool:
+    def will_use_transaction(self) -> bool:
         return self.in_transaction()
 
     def in_transaction(self) -> bool:
@@ -87,7 +89,7 @@ class _PsycopgAdapter:
     def __init__(self, connection: Any) -> None:
         self._connection = connection
 
-    def is_transactional(self) -> bool:
+    def will_use_transaction(self) -> bool:
         return self.in_transaction() or not self._connection.autocommit
 
     def in_transaction(self) -> bool:
@@ -115,7 +117,7 @@ class _SqliteAdapter:
     def __init__(self, connection: Any) -> None:
         self._connection = connection
 
-    def is_transactional(self) -> bool:
+    def will_use_transaction(self) -> bool:
         # By default, sqlite3 begins a transaction before the first write. Since Python 3.12,
         # `autocommit=True` turns that off. Older versions and aiosqlite do not have this attribute.
         begins_implicitly = self._connection.isolation_level is not None
@@ -168,10 +170,10 @@ class _SqlAlchemyAdapter:
             connection, _create_driver_adapter(raw.driver_connection), autocommits=autocommits
         )
 
-    def is_transactional(self) -> bool:
+    def will_use_transaction(self) -> bool:
         if isinstance(self._driver, _AsyncpgAdapter):
             return self._driver.in_transaction() or not self._autocommits
-        return self._driver.is_transactional()
+        return self._driver.will_use_transaction()
 
     def in_transaction(self) -> bool:
         return self._driver.in_transaction()

@@ -204,7 +204,7 @@ class SqlFence:
         if "\0" in name:  # PostgreSQL's TEXT type cannot store NUL.
             raise ValueError(f"'name' must not contain NUL in a SQL database; got {name!r}")
         adapter = await create_sql_adapter(connection)
-        if not adapter.is_transactional():
+        if not adapter.will_use_transaction():
             raise RuntimeError(_NO_TRANSACTION_MESSAGE)
         return adapter
 

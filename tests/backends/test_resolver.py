@@ -34,9 +34,9 @@ async def test_rotation_follows_dns_and_keeps_failed_addresses_last(
     rotation = AddressRotation([Endpoint("db", 7), Endpoint("::9", 7)])
 
     async def fail_next() -> str:
-        address = await rotation.refresh()
-        rotation.skip(address)
-        rotation.skip(address)  # Concurrent requests report the same failure.
+        address = await rotation.resolve_current()
+        rotation.advance_past(address)
+        rotation.advance_past(address)  # Concurrent requests report the same failure.
         return address.ip
 
     assert await fail_next() == "::1"

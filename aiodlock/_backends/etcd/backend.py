@@ -36,13 +36,13 @@ from ..._core.backend import (
 )
 from ..._core.errors import LockError
 from ..inflight import InflightRequests, retry_request, wait_for_reply
-from ..listing import build_listing, get_literal_prefix
+from ..listing import build_name_listing, get_literal_prefix
 from . import diagnostics, inspection
 from .batching import DeleteBatcher
-from .cleanup import CleanupTasks, ObservedCooldowns
+from .cleanup import CleanupTasks, CooldownExpiryTracker
 from .connection import ConnectError, EtcdGateway
 from .contender import EtcdContender, QueueStatus
-from .keys import build_path
+from .keys import build_lock_path
 from .lease_pool import EtcdLeasePool
 from .wakeups import DeletionWatcher
 
@@ -113,7 +113,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         self._names_by_token: dict[str, str] = {}
         self._local_waiters: dict[str, _LocalWaiters] = {}
         self._cleanup = CleanupTasks()
-        self._cooldowns = ObservedCooldowns()
+        self._cooldowns = CooldownExpiryTracker()
 
     @property
     def is_subscribed(self) -> bool:
@@ -202,7 +202,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
                     queue_position=len(contender.predecessors) - 1
                 )
             if not is_queued and not local_waiters.last_refusal:
-                first_result = await self._record_result(
+                first_result = await self._convert_and_cache_result(
                     await contender.try_acquire(ttl), contender, local_waiters
                 )
                 if isinstance(first_result, Granted) or not waiter_ttl:
@@ -213,10 +213,10 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             if predecessors and all(
                 entry.key != predecessors[-1].key for entry in contender.predecessors
             ):
-                self._watcher.expect_deletion(predecessors[-1], seen_revision)
-            return await self._record_result(result, contender, local_waiters)
+                self._watcher.expect_deletion_event(predecessors[-1], seen_revision)
+            return await self._convert_and_cache_result(result, contender, local_waiters)
 
-    async def _record_result(
+    async def _convert_and_cache_result(
         self, result: Granted | QueueStatus, contender: EtcdContender, local_waiters: _LocalWaiters
     ) -> Granted | Refused:
         """Convert `result` to `Granted` or `Refused`. A refusal is cached in `local_waiters`."""
@@ -269,7 +269,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             async with contender.mutex:
                 released = await contender.release(cooldown_until)
             if released.removed and contender.lease is not None and cooldown_until is not None:
-                revoke = partial(self._revoke, acquisition.name, contender.lease.id)
+                revoke = partial(self._revoke_lease, acquisition.name, contender.lease.id)
                 self._cleanup.schedule(contender.lease, cooldown_until, revoke)
             return released
 
@@ -304,7 +304,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
 
         return await retry_request(partial(self._request, "release", name, break_lock), timeout)
 
-    async def _revoke(self, name: str, lease_id: str) -> None:
+    async def _revoke_lease(self, name: str, lease_id: str) -> None:
         await self._request(
             "other", name, partial(self._lease_pool.revoke, lease_id), self._request_timeout
         )
@@ -312,7 +312,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
     async def inspect(
         self, name: str, *, timeout: float, include_waiters: bool = False
     ) -> LockSnapshot:
-        path = build_path(self._prefix, name)
+        path = build_lock_path(self._prefix, name)
         query = partial(
             inspection.read_snapshot,
             self._gateway,
@@ -323,13 +323,13 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         return await retry_request(partial(self._request, "other", name, query), timeout)
 
     def get_storage_key(self, name: str) -> str:
-        return build_path(self._prefix, name)
+        return build_lock_path(self._prefix, name)
 
     async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:
         name_prefix = get_literal_prefix(pattern)
         query = partial(inspection.scan_names, self._gateway, self._prefix, name_prefix)
         names = await retry_request(partial(self._request, "other", name_prefix, query), timeout)
-        return build_listing(names, pattern, limit)
+        return build_name_listing(names, pattern, limit)
 
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
         return Diagnosis.from_results(
@@ -350,7 +350,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         await asyncio.sleep(0)
 
     def _create_contender(self, name: str, token: str) -> EtcdContender:
-        path = build_path(self._prefix, name)
+        path = build_lock_path(self._prefix, name)
         return EtcdContender(self._gateway, self._lease_pool, path, token)
 
     async def _request(

@@ -40,7 +40,9 @@ class CleanupTasks:
     ) -> None:
         """Schedule `request` for the time `start_at`, unless a task for `target` already exists."""
         if not self._is_closed and target not in self._tasks:
-            task = asyncio.create_task(_retry(request, start_at), name="aiodlock cleanup")
+            task = asyncio.create_task(
+                _retry_until_success(request, start_at), name="aiodlock cleanup"
+            )
             self._tasks[target] = task
             task.add_done_callback(lambda _: self._tasks.pop(target))
 
@@ -50,7 +52,7 @@ class CleanupTasks:
         await cancel_and_wait(*self._tasks.values())
 
 
-async def _retry(request: Callable[[], Awaitable[object]], start_at: float) -> None:
+async def _retry_until_success(request: Callable[[], Awaitable[object]], start_at: float) -> None:
     while (remaining := start_at - clock.now()) > 0:  # noqa: ASYNC110 - a timer may fire slightly early
         await asyncio.sleep(remaining)
     for failures in itertools.count(1):
@@ -64,7 +66,7 @@ async def _retry(request: Callable[[], Awaitable[object]], start_at: float) -> N
         await asyncio.sleep(clock.apply_jitter(delay, random.random()))
 
 
-class ObservedCooldowns:
+class CooldownExpiryTracker:
     """Tracks when other clients' cooldowns end, so that this client can remove them on time.
 
     The client that starts a cooldown normally removes it, but that client may have exited.

@@ -19,9 +19,9 @@ from typing import Any, Final, TypeAlias
 
 from ..._core.backend import TransientError
 from ..._core.errors import NotAllowedError
-from ..resolver import AddressRotation, FixedAddress, ServerAddress
+from ..resolver import AddressRotation, ServerAddress, SingleAddressRotation
 from ..urls import ParsedUrl
-from .protocol import HTTP_ERRORS, Exchange, HttpClient, Response, describe_error
+from .protocol import HTTP_ERRORS, HttpClient, RequestState, Response, describe_error
 from .versions import FIXED_VERSIONS, has_known_bugs, parse_version
 
 _log = logging.getLogger("aiodlock")
@@ -78,20 +78,20 @@ class EtcdGateway:
         await self._check_version()
         auth_header = await self._authenticate()
         member, response = await self._post(method, auth_header, body)
-        if self.url.user and _rejects_token(response):
+        if self.url.user and _is_auth_token_rejected(response):
             member, response = await self._post(
                 method, await self._authenticate(stale_header=auth_header), body
             )
             # The member rejected a token that was just issued. The credentials are valid, so the
             # member must be faulty.
-            if _rejects_token(response):
+            if _is_auth_token_rejected(response):
                 self._fail_over(member)
                 raise TransientError(f"{member}: {response['message']}")
         return self._check_response(member, response, ignore_code)
 
-    async def fetch_page(self, path: str) -> str:
+    async def fetch_text(self, path: str) -> str:
         """Return a page outside the JSON API, such as `/metrics`."""
-        async with self._exchange(path) as response:
+        async with self._send_with_failover(path) as response:
             return (await response.read()).decode(errors="replace")
 
     @contextlib.asynccontextmanager
@@ -101,16 +101,18 @@ class EtcdGateway:
         This method has no timeout, so the caller must apply one.
         """
         auth_header = await self._authenticate()
-        async with self._exchange(f"/v3/{method}", auth_header, body, is_stream=True) as response:
+        async with self._send_with_failover(
+            f"/v3/{method}", auth_header, body, is_stream=True
+        ) as response:
             yield response
 
-    def for_member(self, member: ServerAddress, request_timeout: float) -> EtcdGateway:
+    def copy_for_member(self, member: ServerAddress, request_timeout: float) -> EtcdGateway:
         """Return a gateway that only connects to `member`, for use by `aiodlock doctor`.
 
         It does not warn about old etcd versions, because `doctor` reports them as findings.
         """
         gateway = EtcdGateway(self.url, self._tls, request_timeout)
-        gateway._members, gateway._should_check_version = FixedAddress(member), False
+        gateway._members, gateway._should_check_version = SingleAddressRotation(member), False
         return gateway
 
     async def aclose(self) -> None:
@@ -132,7 +134,7 @@ class EtcdGateway:
         is_due = self._should_check_version and self._checked_member != self._members.current
         if not is_due:
             return
-        async with self._exchange("/version") as response:
+        async with self._send_with_failover("/version") as response:
             version = parse_version((await response.read()).decode(errors="replace"))
         self._checked_member = response.member
         # Check the flag again, because a concurrent request may have logged the warning.
@@ -161,7 +163,7 @@ class EtcdGateway:
             return self._auth_header
 
     async def _post(self, method: str, auth_header: str, body: Json) -> tuple[ServerAddress, Json]:
-        async with self._exchange(f"/v3/{method}", auth_header, body) as response:
+        async with self._send_with_failover(f"/v3/{method}", auth_header, body) as response:
             return response.member, parse_response(await response.read())
 
     def _check_response(
@@ -192,7 +194,7 @@ class EtcdGateway:
         raise TransientError(f"{member}: {message}")
 
     @contextlib.asynccontextmanager
-    async def _exchange(
+    async def _send_with_failover(
         self, path: str, auth_header: str = "", body: Json | None = None, *, is_stream: bool = False
     ) -> AsyncIterator[Response]:
         """Send a request to the first member that accepts a connection."""
@@ -201,16 +203,16 @@ class EtcdGateway:
         failures: list[str] = []
         cause = None
         while len(failures) < len(self._members):
-            exchange = Exchange(self._members.current, is_stream=is_stream)
+            state = RequestState(self._members.current, is_stream=is_stream)
             try:
                 # Only resolve the host name if there is no open connection. Otherwise, a DNS server
                 # that returns a different address each time would make the client keep switching
                 # members.
-                if not http.is_connected(exchange.member):
+                if not http.is_connected(state.member):
                     async with asyncio.timeout(self._member_timeout_s):
-                        exchange.member = await self._members.refresh()
+                        state.member = await self._members.resolve_current()
                 async with http.send(
-                    exchange, path, headers, body, self._member_timeout_s
+                    state, path, headers, body, self._member_timeout_s
                 ) as response:
                     yield response
                 return
@@ -219,12 +221,12 @@ class EtcdGateway:
             except BaseException as error:
                 # Do not fail over when an established watch ends, because that also happens on
                 # healthy members.
-                if not (is_stream and exchange.may_be_sent):
-                    self._fail_over(exchange.member)
+                if not (is_stream and state.may_be_sent):
+                    self._fail_over(state.member)
                 if not isinstance(error, HTTP_ERRORS):
                     raise
-                failures.append(f"{exchange.member}: {self._describe_failure(exchange, error)}")
-                if exchange.may_be_sent:
+                failures.append(f"{state.member}: {self._describe_failure(state, error)}")
+                if state.may_be_sent:
                     raise TransientError(failures[-1]) from error
                 cause = error
         if self.url.user:
@@ -237,7 +239,7 @@ class EtcdGateway:
         """Switch from the failed `member` to the next member, unless that was already done."""
         if member != self._members.current:
             return
-        self._members.skip(member)
+        self._members.advance_past(member)
         # Close the idle connections and the watch, because they may be broken too. Also abort the
         # requests in flight, unless there is no other member. In that case, keep them, because the
         # member may still respond.
@@ -245,15 +247,15 @@ class EtcdGateway:
         if self._http:
             self._http.abort(lambda each: each.is_done or each.is_stream or each.member != current)
 
-    def _describe_failure(self, exchange: Exchange, error: BaseException) -> str:
-        if exchange.is_aborted:
+    def _describe_failure(self, state: RequestState, error: BaseException) -> str:
+        if state.is_aborted:
             return "the request was aborted because the client disconnected from this member"
         if isinstance(error, TimeoutError):
             return f"no response within {self._member_timeout_s:.2g} s"
         return describe_error(error)
 
 
-def _rejects_token(response: Json) -> bool:
+def _is_auth_token_rejected(response: Json) -> bool:
     return bool(
         response.get("code") == _UNAUTHENTICATED
         or response.get("message", "").endswith(_STALE_TOKEN_MESSAGES)

@@ -31,9 +31,9 @@ from .keys import (
     NEWEST_FIRST,
     OLDEST_FIRST,
     LockEntry,
-    build_payload,
+    build_create_revision_condition,
+    build_key_payload,
     build_prefix_range,
-    compare_create_revision,
     encode_base64,
     parse_entries,
 )
@@ -117,7 +117,7 @@ class EtcdContender:
             ttl, unless_exists=self._lock_range, on_failure=[{"request_range": self._holder_query}]
         )
         if self.revision:
-            if not await self._replace_outdated_lease(ttl, _compute_min_expiry(ttl)):
+            if not await self._replace_outdated_lease(ttl, _compute_min_lease_expiry(ttl)):
                 raise TransientError("the key was deleted during a leader election")
             return self.make_grant(ttl)
         range_response = response["responses"][0]["response_range"]
@@ -131,7 +131,7 @@ class EtcdContender:
         elif self.lease is not None and not await self._lease_pool.keep_alive(
             self.lease, valid_until
         ):
-            self._reset()
+            self._clear_key_state()
         return await self._replace_outdated_lease(waiter_ttl, valid_until)
 
     async def acquire_or_enqueue(self, ttl: float, waiter_ttl: float) -> Granted | QueueStatus:
@@ -167,9 +167,9 @@ class EtcdContender:
             self._listed_at = clock.now()
             if predecessors:
                 return QueueStatus(holder, int(oldest["count"]) - 1)
-            if await self._renew_key(ttl, _compute_min_expiry(ttl)):
+            if await self._renew_key(ttl, _compute_min_lease_expiry(ttl)):
                 return self.make_grant(ttl)
-        self._reset()
+        self._clear_key_state()
         raise TransientError("the waiter's key was deleted from the queue")
 
     def make_grant(self, ttl: float) -> Granted:
@@ -212,7 +212,7 @@ class EtcdContender:
         elif removed:
             self._is_released = True
             self._lease_pool.recycle(self.lease)
-            self._reset()
+            self._clear_key_state()
         return bool(removed)
 
     async def release(self, cooldown_until: float | None) -> Released:
@@ -231,7 +231,7 @@ class EtcdContender:
             removed = await self._move_to_new_lease(remaining, cooldown_until, is_cooldown=True)
         elif self.revision and (removed := await self._delete_key(self.key)):
             self._lease_pool.recycle(self.lease)
-            self._reset()
+            self._clear_key_state()
         other_holder = (
             await self._fetch_other_holder() if self._valid_until and not removed else None
         )
@@ -260,10 +260,12 @@ class EtcdContender:
     ) -> Json:
         """Create the key, unless a key exists in the range `unless_exists`."""
         await self._revoke_in_doubt_lease()
-        lease = self._in_doubt_lease = await self._lease_pool.acquire(ttl, _compute_min_expiry(ttl))
-        put = {"request_put": {"key": self.key, "lease": lease.id, "value": build_payload(0)}}
+        lease = self._in_doubt_lease = await self._lease_pool.acquire(
+            ttl, _compute_min_lease_expiry(ttl)
+        )
+        put = {"request_put": {"key": self.key, "lease": lease.id, "value": build_key_payload(0)}}
         txn = {
-            "compare": [compare_create_revision(unless_exists, 0)],
+            "compare": [build_create_revision_condition(unless_exists, 0)],
             "success": [put],
             "failure": on_failure,
         }
@@ -291,13 +293,13 @@ class EtcdContender:
             lease.expires_at >= valid_until or lease.ttl_s == round_up_ttl(ttl)
         ):
             is_stored = (
-                await self._lease_pool.keep_alive(lease, valid_until) and await self._exists()
+                await self._lease_pool.keep_alive(lease, valid_until) and await self._key_exists()
             )
         else:
             is_stored = await self._move_to_new_lease(ttl, valid_until)
         return is_stored and await self._replace_outdated_lease(ttl, valid_until)
 
-    async def _exists(self) -> bool:
+    async def _key_exists(self) -> bool:
         """Return whether the key still exists, using a linearizable read.
 
         A successful renewal does not prove this, because an etcd lease can still be renewed after
@@ -317,7 +319,7 @@ class EtcdContender:
         Returns:
             False if the key no longer exists.
         """
-        while self.lease is not None and not self._lease_pool.is_current(self.lease):
+        while self.lease is not None and not self._lease_pool.is_from_current_term(self.lease):
             await self._move_to_new_lease(ttl, valid_until)
         return bool(self.revision)
 
@@ -336,9 +338,9 @@ class EtcdContender:
         old_lease, self.lease = self.lease, None
         key_value = {
             "key": self.key,
-            "value": build_payload(next(self._move_counter), is_cooldown=is_cooldown),
+            "value": build_key_payload(next(self._move_counter), is_cooldown=is_cooldown),
         }
-        is_owned = compare_create_revision({"key": self.key}, self.revision)
+        is_owned = build_create_revision_condition({"key": self.key}, self.revision)
         is_newest = {**key_value, "target": "VALUE", "result": "LESS"}
         put = {"request_put": {**key_value, "lease": lease.id}}
         response = await self._gateway.request(
@@ -348,7 +350,7 @@ class EtcdContender:
             self.lease = lease
             self._lease_pool.recycle(old_lease)
         else:
-            self._reset()
+            self._clear_key_state()
             self._lease_pool.recycle(lease)
         return bool(self.revision)
 
@@ -366,9 +368,9 @@ class EtcdContender:
         oldest = parse_entries(await self._gateway.request("kv/range", self._holder_query))
         return oldest[0].value if oldest and oldest[0].key != self.key else None
 
-    def _reset(self) -> None:
+    def _clear_key_state(self) -> None:
         self.revision, self.lease, self.predecessors = 0, None, []
 
 
-def _compute_min_expiry(ttl: float) -> float:
+def _compute_min_lease_expiry(ttl: float) -> float:
     return clock.now() + ttl * (1 - _FRESH_LEASE_RATIO)

@@ -55,7 +55,7 @@ def build_findings(
 ) -> list[tuple[str, str]]:
     """Build the findings from the members' statuses and the errors for unreachable members."""
     return [
-        *_check_server(members, ttl),
+        *_check_version_and_ttl(members, ttl),
         *_check_quota(members),
         *_check_failover(members, unreachable),
     ]
@@ -64,7 +64,7 @@ def build_findings(
 async def _probe_member(
     cluster_gateway: EtcdGateway, address: ServerAddress, prefix: str, timeout: float
 ) -> MemberStatus:
-    gateway = cluster_gateway.for_member(address, timeout / 3)
+    gateway = cluster_gateway.copy_for_member(address, timeout / 3)
     request = {"key": build_prefix_range(prefix)["key"], "count_only": True}
     voters, alarms = 0, []
     try:
@@ -74,8 +74,8 @@ async def _probe_member(
                 "kv/range", {**request, "revision": 1}, ignore_code=OUT_OF_RANGE
             )
             version, metrics = (
-                await gateway.fetch_page("/version"),
-                await gateway.fetch_page("/metrics"),
+                await gateway.fetch_text("/version"),
+                await gateway.fetch_text("/metrics"),
             )
             # Some etcd versions allow only the root user to make these requests.
             with contextlib.suppress(NotAllowedError):
@@ -101,7 +101,9 @@ async def _probe_member(
     )
 
 
-def _check_server(members: Sequence[MemberStatus], ttl: float) -> Iterator[tuple[str, str]]:
+def _check_version_and_ttl(
+    members: Sequence[MemberStatus], ttl: float
+) -> Iterator[tuple[str, str]]:
     for version in sorted({member.version for member in members}):
         if not version:
             yield "check-skipped", "version (not reported by /version)"

@@ -10,7 +10,7 @@ from ..._core.tokens import parse_lock_value
 from .connection import EtcdGateway
 from .keys import (
     OLDEST_FIRST,
-    build_path,
+    build_lock_path,
     build_prefix_range,
     decode_base64,
     encode_base64,
@@ -39,7 +39,7 @@ async def read_snapshot(
     )
     queue = [
         WaiterRecord(
-            entry.token, entry.waited, await lease_pool.time_to_live(entry.lease_id) or 0.0
+            entry.token, entry.waited_s, await lease_pool.time_to_live(entry.lease_id) or 0.0
         )
         for entry in waiter_entries
     ]
@@ -49,7 +49,7 @@ async def read_snapshot(
 async def scan_names(gateway: EtcdGateway, prefix: str, name_prefix: str) -> set[str]:
     """Return the lock names that start with `name_prefix` and have at least one key."""
     request = {
-        **build_prefix_range(build_path(prefix, name_prefix)),
+        **build_prefix_range(build_lock_path(prefix, name_prefix)),
         "keys_only": True,
         "limit": _PAGE_SIZE,
     }

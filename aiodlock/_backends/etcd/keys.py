@@ -53,7 +53,7 @@ class LockEntry(NamedTuple):
         return value if tokens.parse_lock_value(value) else self.owner
 
     @property
-    def waited(self) -> float:
+    def waited_s(self) -> float:
         """The number of seconds since the key was written.
 
         Use this only for display, because it compares the clocks of two different machines.
@@ -76,14 +76,14 @@ def parse_entries(response: Json) -> list[LockEntry]:
     ]
 
 
-def build_payload(sequence: int, *, is_cooldown: bool = False) -> str:
+def build_key_payload(sequence: int, *, is_cooldown: bool = False) -> str:
     """Return the value to store in a key. Values sort in the order of `sequence`."""
     return encode_base64(
         f"{sequence:012} {_COOLDOWN_MARKER if is_cooldown else format(time.time(), '.3f')}"
     )
 
 
-def build_path(prefix: str, name: str) -> str:
+def build_lock_path(prefix: str, name: str) -> str:
     """Return the common prefix of the lock's keys, without the trailing slash."""
     return prefix + name.translate(_ESCAPES)
 
@@ -99,7 +99,7 @@ def build_prefix_range(key_prefix: str) -> Json:
     }
 
 
-def compare_create_revision(key_range: Json, revision: int) -> Json:
+def build_create_revision_condition(key_range: Json, revision: int) -> Json:
     """Return a transaction condition that the keys in `key_range` were created at `revision`.
 
     If `revision` is 0, the condition is that the range contains no keys.

@@ -63,7 +63,7 @@ class EtcdLeasePool:
             self._idle.remove(lease)
             if (
                 lease.expires_at > clock.now()
-                and self.is_current(lease)
+                and self.is_from_current_term(lease)
                 and await self.keep_alive(lease, valid_until)
             ):
                 return lease
@@ -81,7 +81,7 @@ class EtcdLeasePool:
         response = await self._gateway.request("lease/grant", {"TTL": ttl_s})
         return EtcdLease(response["ID"], ttl_s, sent_at + ttl_s, epoch)
 
-    def is_current(self, lease: EtcdLease) -> bool:
+    def is_from_current_term(self, lease: EtcdLease) -> bool:
         """Return whether no election has been observed since `lease` was requested."""
         return lease.epoch == self._gateway.epoch
 

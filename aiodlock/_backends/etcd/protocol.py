@@ -35,7 +35,7 @@ _MAX_RESPONSE_BYTES: Final = 32 << 20
 _IDLE_TIMEOUT_S: Final = 60.0
 
 
-class Exchange:
+class RequestState:
     """The state of one request to a member."""
 
     def __init__(self, member: ServerAddress, *, is_stream: bool) -> None:
@@ -80,7 +80,7 @@ class _TrackingConnector(aiohttp.TCPConnector):
             keepalive_timeout=_IDLE_TIMEOUT_S,
             resolver=aiohttp.ThreadedResolver(),
         )
-        self.users: dict[asyncio.Transport, Exchange] = {}
+        self.users: dict[asyncio.Transport, RequestState] = {}
         # For each task, the callback to run when that task's request gets a connection.
         self.on_connect: dict[object, Callable[[asyncio.Transport], None]] = {}
 
@@ -91,18 +91,18 @@ class _TrackingConnector(aiohttp.TCPConnector):
             raise ConnectionResetError
         if transport not in self.users:
             for closed in [each for each in self.users if each.is_closing()]:
-                self._drop(closed)
+                self._abort_transport(closed)
         self.on_connect[asyncio.current_task()](transport)
         return connection
 
-    def abort(self, select: Callable[[Exchange], bool]) -> None:
+    def abort(self, select: Callable[[RequestState], bool]) -> None:
         """Abort each connection for whose current or most recent request `select` returns True."""
-        for transport, exchange in tuple(self.users.items()):
-            if select(exchange):
-                exchange.is_aborted |= not exchange.is_done
-                self._drop(transport)
+        for transport, state in tuple(self.users.items()):
+            if select(state):
+                state.is_aborted |= not state.is_done
+                self._abort_transport(transport)
 
-    def _drop(self, transport: asyncio.Transport) -> None:
+    def _abort_transport(self, transport: asyncio.Transport) -> None:
         del self.users[transport]
         # Abort instead of closing, because a normal TLS shutdown would wait for an unresponsive
         # server. On early releases of Python 3.11 and 3.12, aborting a TLS transport that is
@@ -135,7 +135,7 @@ class HttpClient:
         )
         loop = asyncio.get_running_loop()
         self._finalizer = weakref.finalize(
-            self, _discard, self._session, self._connector, loop, os.getpid()
+            self, _finalize_unclosed_client, self._session, self._connector, loop, os.getpid()
         )
 
     def is_connected(self, member: ServerAddress) -> bool:
@@ -146,7 +146,7 @@ class HttpClient:
     @contextlib.asynccontextmanager
     async def send(
         self,
-        exchange: Exchange,
+        state: RequestState,
         path: str,
         headers: Mapping[str, str],
         body: object,
@@ -161,36 +161,36 @@ class HttpClient:
         connector, task, limit = self._connector, asyncio.current_task(), asyncio.timeout(timeout)
 
         def on_connect(transport: asyncio.Transport) -> None:
-            connector.users[transport], exchange.may_be_sent = exchange, True
+            connector.users[transport], state.may_be_sent = state, True
             now = asyncio.get_running_loop().time()
-            limit.reschedule(None if exchange.is_stream else now + timeout)
+            limit.reschedule(None if state.is_stream else now + timeout)
 
         if self._session.closed:
             raise ConnectionAbortedError("the client was closed")
-        endpoint = exchange.member.endpoint
+        endpoint = state.member.endpoint
         connector.on_connect[task] = on_connect
         try:
             async with (
                 limit,
                 self._session.request(
                     "GET" if body is None else "POST",
-                    f"{self._scheme}://{Endpoint(exchange.member.ip, endpoint.port)}{path}",
+                    f"{self._scheme}://{Endpoint(state.member.ip, endpoint.port)}{path}",
                     json=body,
                     headers={"Host": str(endpoint), **headers},
                     server_hostname=endpoint.host if self._scheme == "https" else None,
                     allow_redirects=False,
                 ) as response,
             ):
-                yield Response(exchange.member, response)
+                yield Response(state.member, response)
         except BaseException:
-            exchange.is_done = True
-            connector.abort(lambda user: user is exchange)
+            state.is_done = True
+            connector.abort(lambda user: user is state)
             raise
         finally:
-            exchange.is_done = True
+            state.is_done = True
             connector.on_connect.pop(task, None)
 
-    def abort(self, select: Callable[[Exchange], bool]) -> None:
+    def abort(self, select: Callable[[RequestState], bool]) -> None:
         """Abort each connection for whose current or most recent request `select` returns True."""
         self._connector.abort(select)
 
@@ -201,7 +201,7 @@ class HttpClient:
         await self._session.close()
 
 
-def _discard(
+def _finalize_unclosed_client(
     session: aiohttp.ClientSession,
     connector: _TrackingConnector,
     loop: asyncio.AbstractEventLoop,

@@ -84,14 +84,14 @@ class DeletionWatcher:
         ):
             del self._waiters_by_predecessor[contender.predecessors[-1].key]
 
-    def expect_deletion(self, entry: LockEntry, seen_revision: int) -> None:
+    def expect_deletion_event(self, entry: LockEntry, seen_revision: int) -> None:
         """Record that a poll found `entry` to be deleted, so the watch should report that soon.
 
         `entry` still existed at `seen_revision`. If the watch receives no message within the
         request timeout, it is considered broken.
         """
         if seen_revision >= self._start_revision and not self._is_deleted(entry):
-            self._expect_response()
+            self._start_response_timeout()
 
     async def aclose(self) -> None:
         await cancel_and_wait(self._task)
@@ -101,7 +101,7 @@ class DeletionWatcher:
             # Errors can be ignored here, because waiters keep polling and their polls report them.
             with contextlib.suppress(TransientError, LockError, TimeoutError):
                 async with asyncio.timeout(None) as self._timeout:
-                    self._expect_response()
+                    self._start_response_timeout()
                     await self._read_stream()
         finally:
             was_subscribed = self.is_subscribed
@@ -142,7 +142,7 @@ class DeletionWatcher:
     def _is_deleted(self, entry: LockEntry) -> bool:
         return self._deleted.get(entry.key, 0) > entry.revision
 
-    def _expect_response(self) -> None:
+    def _start_response_timeout(self) -> None:
         self._response_due_at = min(
             self._response_due_at, asyncio.get_running_loop().time() + self._request_timeout
         )

@@ -45,7 +45,7 @@ from ..._core.errors import (
     NotAllowedError,
 )
 from ..inflight import retry_request
-from ..listing import build_listing, get_literal_prefix
+from ..listing import build_name_listing, get_literal_prefix
 from ..sql_adapters import create_sql_adapter
 from .batching import MAX_BATCH_SIZE, RequestBatcher
 from .commands import (
@@ -196,15 +196,15 @@ class PostgresBackend(
     async def hand_over(
         self, lease: LeaseRef[AcquisitionState], ticket: str, *, ttl_ms: int, timeout: float
     ) -> NotOwned | None:
-        return await self._end_lease(lease, "hand_over", ttl_ms, ticket, timeout)
+        return await self._hand_over_or_store_result(lease, "hand_over", ttl_ms, ticket, timeout)
 
     async def store_result(
         self, lease: LeaseRef[AcquisitionState], result: OnceResult, *, timeout: float
     ) -> NotOwned | None:
         payload = b64encode(result.text.encode(errors="surrogateescape")).decode()
-        return await self._end_lease(lease, "keep", result.ttl_ms, payload, timeout)
+        return await self._hand_over_or_store_result(lease, "keep", result.ttl_ms, payload, timeout)
 
-    async def _end_lease(
+    async def _hand_over_or_store_result(
         self,
         lease: LeaseRef[AcquisitionState],
         operation: str,
@@ -299,7 +299,7 @@ class PostgresBackend(
             lambda: ProcedureCall("names", self._prefix, name_prefix), timeout
         )
         names = [unquote(key).partition("{")[2][:-1] for key in reply[3]]
-        return build_listing(names, pattern, limit)
+        return build_name_listing(names, pattern, limit)
 
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
         return Diagnosis.from_results(await diagnose(self._database, timeout))

@@ -16,7 +16,7 @@ from ..._core.backend import TransientError
 from ..._core.errors import NotAllowedError
 from ..resolver import resolve_endpoint
 from ..urls import Endpoint
-from .connector import AsyncpgLoop, connect_to_any
+from .connector import AsyncpgLoopProxy, connect_to_any
 
 _HOST_PATTERN: Final = r"(?:\[[\w:.%]+\]|[\w.%~-]*)(?::([0-9]{0,5}))?"
 _URL_PATTERN: Final = re.compile(
@@ -100,7 +100,7 @@ class PostgresDatabase:
         url = f"postgresql://{self._userinfo}{host}{self._path}?{urlencode(options)}"
 
         async def connect(ip: str | None) -> Any:
-            return await asyncpg.connect(url, statement_cache_size=0, loop=AsyncpgLoop(ip))
+            return await asyncpg.connect(url, statement_cache_size=0, loop=AsyncpgLoopProxy(ip))
 
         try:
             self._last_ip, connection = await connect_to_any(ips, connect, _ADDRESS_SPREAD_S)

@@ -50,7 +50,7 @@ def _discard_connection(attempt: asyncio.Task[Any]) -> None:
         attempt.result().terminate()
 
 
-class AsyncpgLoop:
+class AsyncpgLoopProxy:
     """A proxy for the running event loop that works around two limitations of asyncpg."""
 
     def __init__(self, ip: str | None) -> None:

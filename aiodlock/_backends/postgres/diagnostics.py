@@ -36,10 +36,14 @@ async def diagnose(database: PostgresDatabase, timeout: float) -> list[tuple[str
             await connection.fetchrow(_FACTS_QUERY, database.schema), schema=database.schema
         )
         facts["has_dedicated_session"] = await database.has_dedicated_session(connection)
-    return [*_check_server(facts), *_check_setup(facts), *_check_usage(facts)]
+    return [
+        *_check_server(facts),
+        *_check_schema_and_idle_timeout(facts),
+        *_check_privileges_pooler_and_vacuum(facts),
+    ]
 
 
-def _check_setup(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _check_schema_and_idle_timeout(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     in_use = f"locks are in the schema {facts['schema']}"
     if other_schemas := [schema for schema in facts["schemas"] if schema != facts["schema"]]:
         yield (
@@ -69,7 +73,7 @@ def _check_server(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         yield "failover", "no standby is connected"
 
 
-def _check_usage(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _check_privileges_pooler_and_vacuum(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     if facts["missing"]:
         yield "postgres-missing-privileges", f"missing: {', '.join(facts['missing'])}"
     else:

@@ -55,9 +55,11 @@ class HeadWaiterPoller:
             local_waiters.timer.cancel()
 
     def _schedule_poll(self, delay_s: float, name: str) -> asyncio.TimerHandle:
-        return asyncio.get_running_loop().call_later(delay_s, self._wake_head, delay_s, name)
+        return asyncio.get_running_loop().call_later(
+            delay_s, self._wake_first_waiter, delay_s, name
+        )
 
-    def _wake_head(self, delay_s: float, name: str) -> None:
+    def _wake_first_waiter(self, delay_s: float, name: str) -> None:
         local_waiters = self._local_waiters[name]
         self._prune_waiters(local_waiters)
         if local_waiters.tokens:

@@ -21,7 +21,7 @@ from ..._core.backend import (
     TransientError,
     WaiterRecord,
 )
-from ..listing import build_listing, filter_names, get_literal_prefix
+from ..listing import build_name_listing, filter_names, get_literal_prefix
 from .connection.protocol import (
     LuaScript,
     SimpleScriptCall,
@@ -196,7 +196,7 @@ async def scan_names(
             if len(servers) == 1:
                 raise TransientError(server_errors[server.label])
             raise NoMajorityError("unreachable", server_errors)
-    return build_listing(scan.names, pattern, limit, node_errors)
+    return build_name_listing(scan.names, pattern, limit, node_errors)
 
 
 def build_scan_pattern(prefix: str, pattern: str) -> str:

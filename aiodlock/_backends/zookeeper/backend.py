@@ -32,7 +32,7 @@ from ..._core.backend import (
 )
 from ..._core.errors import LockError, NotAllowedError
 from ..inflight import InflightRequests, retry_request, wait_for_reply
-from ..listing import build_listing, get_literal_prefix
+from ..listing import build_name_listing, get_literal_prefix
 from ..urls import ParsedUrl
 from . import protocol
 from .connection import ZooKeeperSession
@@ -43,7 +43,7 @@ from .lock_queue import LockQueue
 _T = TypeVar("_T")
 
 _MAX_CONCURRENT_CREATES: Final = 100
-_SWEEP_INTERVAL_S: Final = 2.0
+_CLEANUP_INTERVAL_S: Final = 2.0
 _IDLE_TIMEOUT_S: Final = 10.0
 # Operations that have no TTL, such as inspecting a lock, can use any open session. If no session is
 # open, they open a session for this TTL.
@@ -61,14 +61,14 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
     ) -> None:
         self._url = url
         self._tls = tls
-        self._container_prefix = f"{_escape(prefix)}{{"
+        self._container_prefix = f"{_escape_znode_name(prefix)}{{"
         self._request_timeout = request_timeout
         self._requests = InflightRequests(request_timeout)
         self._create_limiter = asyncio.Semaphore(_MAX_CONCURRENT_CREATES)
         self._sessions: dict[int, ZooKeeperSession] = {}  # Keyed by TTL in seconds.
         self._queues: dict[tuple[ZooKeeperSession, str], LockQueue] = {}
         self._waiters: dict[str, Waiter] = {}  # Keyed by owner token.
-        self._sweep_timer: asyncio.TimerHandle | None = None
+        self._cleanup_timer: asyncio.TimerHandle | None = None
         self._is_closed = False
 
     async def acquire(
@@ -84,19 +84,19 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         )
         acquisition.backend_state = contender
         acquisition.was_sent = acquisition.needs_release = True
-        if refused := contender.poll_locally(waiter_ttl_ms):
+        if refused := contender.poll_from_cache(waiter_ttl_ms):
             return refused
         deadline, is_new = clock.now() + timeout, not contender.has_znode
         if is_new:
             await self._acquire_create_slot(timeout)
         request = self._requests.start(
             contender.acquire(
-                lambda: self._get_queue(acquisition.name, ttl_ms), ttl_ms, waiter_ttl_ms
+                lambda: self._get_or_create_queue(acquisition.name, ttl_ms), ttl_ms, waiter_ttl_ms
             )
         )
         if is_new:
             request.add_done_callback(lambda _: self._create_limiter.release())
-        result = await _wait_for_lock_reply(acquisition.name, request, deadline - clock.now())
+        result = await _wait_and_translate_errors(acquisition.name, request, deadline - clock.now())
         acquisition.needs_release = contender.queue is not None
         return result
 
@@ -160,7 +160,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         contender = ZooKeeperContender(token, self._requests, self._wake_waiter)
 
         async def release() -> Released:
-            contender.attach(LockQueue(self._get_any_session(), self.get_storage_key(name)))
+            contender.attach_to_queue(
+                LockQueue(self._get_or_create_any_session(), self.get_storage_key(name))
+            )
             # The name of the znode is unknown. This flag makes the contender search for it by owner
             # token.
             contender.is_in_doubt = True
@@ -174,34 +176,34 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         path = self.get_storage_key(name)
         return await self._request_with_retry(
             name,
-            lambda: LockQueue(self._get_any_session(), path).read_snapshot(
+            lambda: LockQueue(self._get_or_create_any_session(), path).read_snapshot(
                 include_waiters=include_waiters
             ),
             timeout,
         )
 
     def get_storage_key(self, name: str) -> str:
-        return f"{self._url.path}/{self._container_prefix}{_escape(name)}}}"
+        return f"{self._url.path}/{self._container_prefix}{_escape_znode_name(name)}}}"
 
     async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:
         name_prefix = get_literal_prefix(pattern)
-        reply = await self._read(
+        reply = await self._send_read_request(
             name_prefix, protocol.pack_get_children(self._url.path or "/"), timeout
         )
         names = [
             unquote(child[len(self._container_prefix) : -1])
             for child in (reply.read_strings() if reply else ())
-            if child.startswith(self._container_prefix + _escape(name_prefix))
+            if child.startswith(self._container_prefix + _escape_znode_name(name_prefix))
             and child.endswith("}")
         ]
-        return build_listing(names, pattern, limit)
+        return build_name_listing(names, pattern, limit)
 
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
         session = await self._request(
-            "doctor", self._connect_session(clock.to_milliseconds(ttl)), timeout
+            "doctor", self._ensure_connected_session(clock.to_milliseconds(ttl)), timeout
         )
         try:
-            config = await self._read("doctor", protocol.GET_CONFIG, timeout)
+            config = await self._send_read_request("doctor", protocol.GET_CONFIG, timeout)
         except NotAllowedError:
             config = None
         return Diagnosis.from_results(await diagnose(session, config))
@@ -217,8 +219,8 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
 
     async def aclose(self) -> None:
         self._is_closed = True
-        if self._sweep_timer is not None:
-            self._sweep_timer.cancel()
+        if self._cleanup_timer is not None:
+            self._cleanup_timer.cancel()
         self._drop_idle_queues(listed_before=math.inf)
         # Closing a session deletes its znodes, which would free locks that tasks are still using.
         # Let such sessions expire instead of closing them.
@@ -237,14 +239,14 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         await self._requests.drain()
         for queue in queues:
             for contender in tuple(queue.contenders):
-                contender.detach()
+                contender.detach_from_queue()
 
     def _wake_waiter(self, token: str) -> None:
         if waiter := self._waiters.get(token):
             waiter.wake()
 
     async def _request(self, name: str, request: Coroutine[Any, Any, _T], timeout: float) -> _T:
-        return await _wait_for_lock_reply(name, self._requests.start(request), timeout)
+        return await _wait_and_translate_errors(name, self._requests.start(request), timeout)
 
     async def _request_with_retry(
         self, name: str, make_request: Callable[[], Coroutine[Any, Any, _T]], timeout: float
@@ -253,27 +255,31 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             lambda remaining: self._request(name, make_request(), remaining), timeout
         )
 
-    async def _read(self, name: str, request: bytes, timeout: float) -> protocol.ReplyReader | None:
+    async def _send_read_request(
+        self, name: str, request: bytes, timeout: float
+    ) -> protocol.ReplyReader | None:
         async def read() -> protocol.ReplyReader | None:
-            return await (await self._get_any_session().get_connection()).request(request)
+            return await (await self._get_or_create_any_session().ensure_connected()).request(
+                request
+            )
 
         return await self._request_with_retry(name, read, timeout)
 
-    async def _get_queue(self, name: str, ttl_ms: int) -> LockQueue:
-        session = await self._connect_session(ttl_ms)
+    async def _get_or_create_queue(self, name: str, ttl_ms: int) -> LockQueue:
+        session = await self._ensure_connected_session(ttl_ms)
         if (session, name) not in self._queues:
             self._queues[session, name] = LockQueue(session, self.get_storage_key(name))
         return self._queues[session, name]
 
-    async def _connect_session(self, ttl_ms: int) -> ZooKeeperSession:
+    async def _ensure_connected_session(self, ttl_ms: int) -> ZooKeeperSession:
         """Return a connected session whose timeout is long enough for `ttl_ms`."""
         capped_sessions = (
             candidate
             for candidate in self._iter_live_sessions()
             if candidate.is_timeout_capped and ttl_ms >= candidate.max_ttl_ms
         )
-        session = next(capped_sessions, None) or self._get_session(ttl_ms)
-        await session.get_connection()
+        session = next(capped_sessions, None) or self._get_or_create_session(ttl_ms)
+        await session.ensure_connected()
         if ttl_ms > session.max_ttl_ms:
             raise protocol.RequestDeniedError(
                 f"'ttl' must be at most {session.max_ttl_ms / 1000:g} s, which is 3/4 of the "
@@ -282,13 +288,15 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             )
         return session
 
-    def _get_any_session(self) -> ZooKeeperSession:
-        return next(self._iter_live_sessions(), None) or self._get_session(_DEFAULT_TTL_MS)
+    def _get_or_create_any_session(self) -> ZooKeeperSession:
+        return next(self._iter_live_sessions(), None) or self._get_or_create_session(
+            _DEFAULT_TTL_MS
+        )
 
     def _iter_live_sessions(self) -> Iterator[ZooKeeperSession]:
         return (session for session in self._sessions.values() if not session.has_ended)
 
-    def _get_session(self, ttl_ms: int) -> ZooKeeperSession:
+    def _get_or_create_session(self, ttl_ms: int) -> ZooKeeperSession:
         if self._is_closed:
             raise TransientError("the client was closed")
         ttl_s = math.ceil(ttl_ms / 1000)
@@ -296,25 +304,27 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             self._sessions[ttl_s] = ZooKeeperSession(
                 self._url, self._tls, ttl_s, self._request_timeout
             )
-        if self._sweep_timer is None:
-            self._sweep()
+        if self._cleanup_timer is None:
+            self._clean_up_periodically()
         return self._sessions[ttl_s]
 
-    def _sweep(self) -> None:
+    def _clean_up_periodically(self) -> None:
         now = clock.now()
-        self._drop_idle_queues(listed_before=now - _SWEEP_INTERVAL_S)
+        self._drop_idle_queues(listed_before=now - _CLEANUP_INTERVAL_S)
         used_sessions = {session for session, _ in self._queues}
         for ttl_s, session in tuple(self._sessions.items()):
             if session not in used_sessions and session.last_used_at < now - _IDLE_TIMEOUT_S:
                 self._requests.start(self._sessions.pop(ttl_s).aclose())
             elif session.may_have_orphans:
-                self._requests.start(self._delete_orphans(session))
+                self._requests.start(self._delete_orphaned_znodes(session))
         loop = asyncio.get_running_loop()
-        self._sweep_timer = (
-            loop.call_later(_SWEEP_INTERVAL_S, self._sweep) if self._sessions else None
+        self._cleanup_timer = (
+            loop.call_later(_CLEANUP_INTERVAL_S, self._clean_up_periodically)
+            if self._sessions
+            else None
         )
 
-    async def _delete_orphans(self, session: ZooKeeperSession) -> None:
+    async def _delete_orphaned_znodes(self, session: ZooKeeperSession) -> None:
         """Delete the session's znodes that do not belong to any current acquisition.
 
         This does not reset the session's idle time, because closing an idle session deletes those
@@ -342,7 +352,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
                     queue.session.send_if_connected(protocol.pack_delete(queue.path))
 
 
-async def _wait_for_lock_reply(name: str, request: asyncio.Task[_T], timeout: float) -> _T:
+async def _wait_and_translate_errors(name: str, request: asyncio.Task[_T], timeout: float) -> _T:
     try:
         return await wait_for_reply(request, timeout)
     except protocol.RequestDeniedError as error:
@@ -351,7 +361,7 @@ async def _wait_for_lock_reply(name: str, request: asyncio.Task[_T], timeout: fl
         ) from None
 
 
-def _escape(text: str) -> str:
+def _escape_znode_name(text: str) -> str:
     """Percent-encode `text` for use in a znode name.
 
     ZooKeeper paths cannot contain NUL or emoji, and we use slashes and braces as delimiters.

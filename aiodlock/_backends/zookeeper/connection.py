@@ -101,7 +101,7 @@ class ZooKeeperSession:
             clock.compute_deadline(self._confirmed_at, self.timeout_ms),
         )
 
-    async def get_connection(self) -> ZooKeeperConnection:
+    async def ensure_connected(self) -> ZooKeeperConnection:
         """Return the connection, waiting until one is open or every server has been tried.
 
         Raises:
@@ -143,7 +143,7 @@ class ZooKeeperSession:
             with contextlib.suppress(TransientError, RequestDeniedError, TimeoutError):
                 async with asyncio.timeout(min(_CLOSE_TIMEOUT_S, self._request_timeout)):
                     if self.timeout_ms and not keep_znodes:
-                        connection = await self.get_connection()
+                        connection = await self.ensure_connected()
                         self.has_ended = True
                         await connection.request(protocol.CLOSE)
         finally:
@@ -163,27 +163,29 @@ class ZooKeeperSession:
         After each failed round, the delay before the next round grows, up to about half a second.
         """
         if self._connection is not None:
-            self.servers.skip(self.servers.current)
+            self.servers.advance_past(self.servers.current)
         for attempt in itertools.count(1):
             failures: list[tuple[ServerAddress, Exception]] = []
             while len(failures) < len(self.servers):
                 server = self.servers.current
                 try:
-                    async with asyncio.timeout(self._get_connect_timeout(attempt, len(failures))):
-                        server = await self.servers.refresh()
+                    async with asyncio.timeout(
+                        self._compute_connect_timeout(attempt, len(failures))
+                    ):
+                        server = await self.servers.resolve_current()
                     await self._connect_to_server(
-                        server, self._get_connect_timeout(attempt, len(failures))
+                        server, self._compute_connect_timeout(attempt, len(failures))
                     )
                     return
                 except (OSError, TransientError, RequestDeniedError) as error:
                     failures.append((server, error))
-                    self.servers.skip(server)
+                    self.servers.advance_past(server)
             self._last_error = _combine_failures(failures)
             self._state_changed.set()
             delay = clock.compute_backoff(attempt, initial_s=0.02, max_s=0.5)
             await asyncio.sleep(clock.apply_jitter(delay, random.random()))
 
-    def _get_connect_timeout(self, attempt: int, failure_count: int) -> float:
+    def _compute_connect_timeout(self, attempt: int, failure_count: int) -> float:
         """Return the timeout for connecting to one server.
 
         The timeout is short in the first round of attempts, so that a pending request still has

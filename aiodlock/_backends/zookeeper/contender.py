@@ -70,7 +70,7 @@ class ZooKeeperContender:
     def has_znode(self) -> bool:
         return self._znode is not None
 
-    def poll_locally(self, waiter_ttl_ms: int) -> Refused | None:
+    def poll_from_cache(self, waiter_ttl_ms: int) -> Refused | None:
         """Answer a poll from the cached copy of the queue, or return None if a request is needed.
 
         The cached copy is used only if it is recent and the znode ahead of this waiter is being
@@ -86,7 +86,10 @@ class ZooKeeperContender:
         return _make_refusal(queue, index - 1)
 
     async def acquire(
-        self, get_queue: Callable[[], Awaitable[LockQueue]], ttl_ms: int, waiter_ttl_ms: int
+        self,
+        get_or_create_queue: Callable[[], Awaitable[LockQueue]],
+        ttl_ms: int,
+        waiter_ttl_ms: int,
     ) -> Granted | Refused:
         """Make one attempt to acquire the lock. The request timeout limits its duration."""
         async with self._mutex:
@@ -94,11 +97,11 @@ class ZooKeeperContender:
                 await self._delete_znode()
             queue = self.queue
             if queue is None or queue.session.has_ended:
-                self.detach()
-                self.attach(queue := await get_queue())
+                self.detach_from_queue()
+                self.attach_to_queue(queue := await get_or_create_queue())
             expiry_ms = waiter_ttl_ms
             try:
-                result = await self._attempt(queue, ttl_ms, may_wait=waiter_ttl_ms > 0)
+                result = await self._attempt_acquire(queue, ttl_ms, may_wait=waiter_ttl_ms > 0)
                 if isinstance(result, Granted):
                     expiry_ms = ttl_ms
                 return result
@@ -109,7 +112,7 @@ class ZooKeeperContender:
         queue, znode = self.queue, self._znode
         if queue is None or znode is None or queue.session.has_ended:
             return NotOwned(None)
-        connection = await queue.session.get_connection()
+        connection = await queue.session.ensure_connected()
         if ttl_ms > queue.session.max_ttl_ms:
             raise RequestDeniedError(
                 f"cannot extend the lease to {ttl_ms / 1000:g} s, because its ZooKeeper session "
@@ -117,7 +120,10 @@ class ZooKeeperContender:
                 "longer 'ttl'"
             )
         deadline = queue.session.compute_deadline(ttl_ms)
-        if await connection.request(protocol.pack_touch(queue.build_path(znode))) is None:
+        if (
+            await connection.request(protocol.pack_set_empty_data(queue.build_znode_path(znode)))
+            is None
+        ):
             return NotOwned(await _fetch_holder(queue, connection))
         # The lease expired on the client during the request, and the znode is being deleted.
         if self._znode is None:
@@ -138,14 +144,16 @@ class ZooKeeperContender:
             if removed or not had_znode or queue.session.has_ended:
                 return Released(removed, None, was_retried)
             return Released(
-                False, await _fetch_holder(queue, await queue.session.get_connection()), was_retried
+                False,
+                await _fetch_holder(queue, await queue.session.ensure_connected()),
+                was_retried,
             )
 
-    def attach(self, queue: LockQueue) -> None:
+    def attach_to_queue(self, queue: LockQueue) -> None:
         self.queue = queue
         queue.contenders.add(self)
 
-    def detach(self) -> None:
+    def detach_from_queue(self) -> None:
         """Remove this contender from its queue, after its znode is gone or cannot be deleted."""
         if self.queue is not None:
             self.queue.contenders.discard(self)
@@ -175,11 +183,13 @@ class ZooKeeperContender:
             remaining = self._expires_at - clock.now()
             self._schedule_expiry_check(remaining if remaining > 0 else _RETRY_DELAY_S)
 
-    async def _attempt(self, queue: LockQueue, ttl_ms: int, *, may_wait: bool) -> Granted | Refused:
-        connection = await queue.session.get_connection()
+    async def _attempt_acquire(
+        self, queue: LockQueue, ttl_ms: int, *, may_wait: bool
+    ) -> Granted | Refused:
+        connection = await queue.session.ensure_connected()
         while not self.is_abandoned:
             if self.is_in_doubt:
-                await self._recover_znode(queue, connection)
+                await self._find_znode_after_lost_reply(queue, connection)
                 continue
             if self._znode is None and not may_wait:
                 # Check the queue before creating a znode. Otherwise, the short-lived znodes of many
@@ -187,22 +197,24 @@ class ZooKeeperContender:
                 connection.request(protocol.SYNC)
                 await queue.refresh(connection)
                 if queue.znodes:
-                    self.detach()
+                    self.detach_from_queue()
                     return _make_refusal(queue, -1)
             deadline = queue.session.compute_deadline(ttl_ms)
-            czxid = await self._sync_znode(queue, connection, ttl_ms)
+            czxid = await self._create_or_verify_znode(queue, connection, ttl_ms)
             if (index := await self._locate_in_queue(queue, connection)) is None:
                 continue
             if index == 0 and czxid is not None:
                 return Granted(tokens.format_lock_value(self._token, czxid), czxid, deadline)
             if index > 0 and (
-                refused := await self._wait_or_withdraw(queue, connection, index, may_wait)
+                refused := await self._watch_predecessor_or_leave(
+                    queue, connection, index, may_wait
+                )
             ):
                 return refused
             self._predecessor = None
         raise TransientError("the attempt to acquire the lock was abandoned")
 
-    async def _sync_znode(
+    async def _create_or_verify_znode(
         self, queue: LockQueue, connection: ZooKeeperConnection, ttl_ms: int
     ) -> int | None:
         """Create the znode or check that it still exists, and update the cached `queue`.
@@ -216,10 +228,12 @@ class ZooKeeperContender:
             if queue.is_stale:
                 await queue.refresh(connection)
             return None
-        touch_future = connection.request(protocol.pack_touch(queue.build_path(self._znode)))
+        write_future = connection.request(
+            protocol.pack_set_empty_data(queue.build_znode_path(self._znode))
+        )
         if queue.find_index(self._znode) != 0:
             await queue.refresh(connection)
-        if reply := await touch_future:
+        if reply := await write_future:
             return reply.read_stat().czxid
         self._znode = None
         return None
@@ -241,7 +255,7 @@ class ZooKeeperContender:
             self._znode, self.is_in_doubt = None, True
         return index
 
-    async def _wait_or_withdraw(
+    async def _watch_predecessor_or_leave(
         self, queue: LockQueue, connection: ZooKeeperConnection, index: int, may_wait: bool
     ) -> Refused | None:
         """Watch the znode directly ahead of ours, or leave the queue if `may_wait` is false.
@@ -254,7 +268,7 @@ class ZooKeeperContender:
             await self._delete_znode()
             return refused._replace(queue_position=-1, waiters=refused.waiters - 1)
         self._predecessor = queue.znodes[index - 1]
-        path = queue.build_path(self._predecessor)
+        path = queue.build_znode_path(self._predecessor)
         connection.watches[path] = functools.partial(self._on_watch_event, queue, self._predecessor)
         # Set a child watch on the predecessor, although it never has children. A child watch fires
         # only when the znode is deleted. A data watch would also fire each time the holder extends
@@ -306,10 +320,12 @@ class ZooKeeperContender:
                     await connection.request(create(path, protocol.PERSISTENT))
         return None
 
-    async def _recover_znode(self, queue: LockQueue, connection: ZooKeeperConnection) -> None:
+    async def _find_znode_after_lost_reply(
+        self, queue: LockQueue, connection: ZooKeeperConnection
+    ) -> None:
         # Send a write before listing the queue. An earlier request that went through another server
         # may not have been committed yet, and the write makes the listing wait for it.
-        connection.request(protocol.pack_touch(queue.path))
+        connection.request(protocol.pack_set_empty_data(queue.path))
         await queue.refresh(connection)
         self._znode = next(
             (znode for znode in queue.znodes if znode.name.startswith(self.znode_prefix)), None
@@ -322,25 +338,25 @@ class ZooKeeperContender:
         """Delete the znode, and return whether it existed."""
         queue, existed = self.queue, False
         if queue is not None and not queue.session.has_ended and (self._znode or self.is_in_doubt):
-            connection = await queue.session.get_connection()
+            connection = await queue.session.ensure_connected()
             if self.is_in_doubt:
-                await self._recover_znode(queue, connection)
+                await self._find_znode_after_lost_reply(queue, connection)
             if znode := self._znode:
                 self._znode, self.is_in_doubt, self._delete_was_sent = None, True, True
                 existed = (
-                    await connection.request(protocol.pack_delete(queue.build_path(znode)))
+                    await connection.request(protocol.pack_delete(queue.build_znode_path(znode)))
                     is not None
                 )
                 queue.discard(znode)
-        self.detach()
+        self.detach_from_queue()
         return existed
 
 
 def _make_refusal(queue: LockQueue, queue_position: int) -> Refused:
     holder = queue.znodes[0]
-    return Refused(holder.build_value(), holder.ttl_s, queue_position, len(queue.znodes) - 1)
+    return Refused(holder.build_lease_value(), holder.ttl_s, queue_position, len(queue.znodes) - 1)
 
 
 async def _fetch_holder(queue: LockQueue, connection: ZooKeeperConnection) -> str | None:
     await queue.refresh(connection)
-    return queue.znodes[0].build_value() if queue.znodes else None
+    return queue.znodes[0].build_lease_value() if queue.znodes else None

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from ..._core.backend import TransientError
-from ..resolver import FixedAddress, ServerAddress, probe_servers
+from ..resolver import ServerAddress, SingleAddressRotation, probe_servers
 from .connection import ZooKeeperSession
 from .protocol import ReplyReader, RequestDeniedError
 
@@ -42,8 +42,8 @@ async def _probe_server(template: ZooKeeperSession, server: ServerAddress) -> No
     async with contextlib.aclosing(
         ZooKeeperSession(template.url, template.tls, 10, _PROBE_TIMEOUT_S)
     ) as session:
-        session.servers = FixedAddress(server)
+        session.servers = SingleAddressRotation(server)
         try:
-            await session.get_connection()
+            await session.ensure_connected()
         except RequestDeniedError as error:
             raise TransientError(f"{server}: {error}") from error

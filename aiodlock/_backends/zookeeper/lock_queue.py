@@ -42,7 +42,7 @@ class LockZnode(NamedTuple):
     token: str
     ttl_s: float
 
-    def build_value(self, fencing_token: int = 0) -> str:
+    def build_lease_value(self, fencing_token: int = 0) -> str:
         """Return the lease value, in the form `<owner token>/<fencing token>`.
 
         For a znode that another library created, return only the token in its name.
@@ -84,7 +84,7 @@ class LockQueue:
     def is_stale(self) -> bool:
         return clock.now() > self.listed_at + len(self.znodes) * _MAX_AGE_PER_ZNODE_S
 
-    def build_path(self, znode: LockZnode) -> str:
+    def build_znode_path(self, znode: LockZnode) -> str:
         return f"{self.path}/{znode.name}"
 
     def find_index(self, znode: LockZnode) -> int | None:
@@ -117,7 +117,7 @@ class LockQueue:
         changes in between. If the holder changes during every attempt, the fencing token is
         omitted.
         """
-        connection = await self.session.get_connection()
+        connection = await self.session.ensure_connected()
         connection.request(protocol.SYNC)
         queue: list[WaiterRecord] = []
         stat = None
@@ -126,23 +126,26 @@ class LockQueue:
             if not self.znodes:
                 return LockSnapshot()
             if reply := await connection.request(
-                protocol.pack_exists(self.build_path(self.znodes[0]))
+                protocol.pack_exists(self.build_znode_path(self.znodes[0]))
             ):
                 stat = reply.read_stat()
                 break
         holder_znode, *waiter_znodes = self.znodes
         listed = waiter_znodes[:_MAX_LISTED_WAITERS] if include_waiters else []
         for znode, future in [
-            (znode, connection.request(protocol.pack_exists(self.build_path(znode))))
+            (znode, connection.request(protocol.pack_exists(self.build_znode_path(znode))))
             for znode in listed
         ]:
             if reply := await future:
                 waited = max(0.0, time.time() - reply.read_stat().ctime_ms / 1000)
                 queue.append(WaiterRecord(znode.token, waited, znode.ttl_s))
         fencing_token = (
-            stat.czxid if stat and holder_znode.build_value() != holder_znode.token else None
+            stat.czxid if stat and holder_znode.build_lease_value() != holder_znode.token else None
         )
         holder = HolderRecord(
-            holder_znode.build_value(fencing_token or 0), holder_znode.ttl_s, fencing_token, None
+            holder_znode.build_lease_value(fencing_token or 0),
+            holder_znode.ttl_s,
+            fencing_token,
+            None,
         )
         return LockSnapshot((holder,), 1, tuple(queue), len(waiter_znodes), fencing_token)

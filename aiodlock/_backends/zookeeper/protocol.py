@@ -93,7 +93,7 @@ def pack_create(path: str, mode: int, *, is_private: bool) -> bytes:
     return pack_fields(opcode, path, "", 1, _ALL_PERMISSIONS, *acl_id, mode)
 
 
-def pack_touch(path: str) -> bytes:
+def pack_set_empty_data(path: str) -> bytes:
     """Encode a request that writes empty data to a znode. The reply is the znode's metadata.
 
     Unlike a read, this request only succeeds if a majority of the servers commit it.
@@ -189,11 +189,11 @@ class ZooKeeperConnection(asyncio.Protocol):
 
     def handshake(self, connect_request: bytes) -> ReplyFuture:
         """Send the session handshake, which is the only request without a request ID (xid)."""
-        return self._enqueue(connect_request, None, self._create_future())
+        return self._enqueue(connect_request, None, self._create_future_and_schedule_flush())
 
     def request(self, request: bytes) -> ReplyFuture:
         """Queue `request`. All requests from one event loop iteration are written together."""
-        return self._enqueue_with_xid(request, self._create_future())
+        return self._enqueue_with_xid(request, self._create_future_and_schedule_flush())
 
     def request_coalesced(self, request: bytes) -> ReplyFuture:
         """Queue `request`, merging identical requests from the same event loop iteration.
@@ -201,7 +201,7 @@ class ZooKeeperConnection(asyncio.Protocol):
         The merged request is sent after all other requests from that iteration.
         """
         if request not in self._coalesced:
-            self._coalesced[request] = self._create_future()
+            self._coalesced[request] = self._create_future_and_schedule_flush()
         return asyncio.shield(self._coalesced[request])
 
     def abort(self, reason: str) -> None:
@@ -260,7 +260,7 @@ class ZooKeeperConnection(asyncio.Protocol):
         elif not future.done():
             future.set_result(None if code else reply)
 
-    def _create_future(self) -> ReplyFuture:
+    def _create_future_and_schedule_flush(self) -> ReplyFuture:
         if self.closed.done():
             raise TransientError(self.closed.result())
         if not self._write_buffer and not self._coalesced:

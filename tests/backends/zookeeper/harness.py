@@ -36,7 +36,7 @@ class ZooKeeperHarness(UrlHarness):
         return f"zookeeper://127.0.0.1:{port}{self.path}"
 
     async def request(self, request: bytes) -> _zk_protocol.ReplyReader | None:
-        return await (await self._admin.get_connection()).request(request)
+        return await (await self._admin.ensure_connected()).request(request)
 
     async def children(self, path: str) -> list[str]:
         """Return the paths of the children, ordered by sequence number."""

@@ -115,7 +115,7 @@ async def test_idle_sessions_are_closed(
     harness: ZooKeeperHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Container znodes are deleted too, but a session that has a lease stays open."""
-    monkeypatch.setattr(_zk_backend, "_SWEEP_INTERVAL_S", 0.1)
+    monkeypatch.setattr(_zk_backend, "_CLEANUP_INTERVAL_S", 0.1)
     monkeypatch.setattr(_zk_backend, "_IDLE_TIMEOUT_S", 600)
     locks, network = await harness.new_proxied_client()
     async with locks.lock("kept") as lease:
@@ -464,7 +464,7 @@ async def test_tls_verifies_certificate_and_host_name(
             ) as locks:
                 backend: Any = locks._get_or_create_runtime().backend
                 # Connecting fails immediately, whereas acquire() retries.
-                await backend._get_any_session().get_connection()
+                await backend._get_or_create_any_session().ensure_connected()
                 await acquire_and_release(locks)
 
         with pytest.raises(TransientError, match="CERTIFICATE_VERIFY_FAILED"):
