@@ -24,7 +24,7 @@ def create_factory(url: str) -> BackendFactory:
     """Return the factory for the backend that the scheme of `url` selects.
 
     Raises:
-        TypeError, ValueError: The URL is invalid. The message includes at most its scheme.
+        TypeError, ValueError: The URL is invalid. The message never shows credentials.
         RuntimeError: The backend needs a package that is not installed.
     """
     match package := _get_backend_package(url):
@@ -51,8 +51,8 @@ def create_factory(url: str) -> BackendFactory:
 def create_diagnostics_factory(urls: Sequence[str]) -> BackendFactory:
     """Return the factory that `diagnose()` uses for one server or for several Redlock nodes.
 
-    The list of Redlock nodes is not validated. If it is too short or contains duplicates,
-    `diagnose()` must report that as a finding instead of raising an exception.
+    A list of Redlock nodes that is too short or contains duplicates is accepted here, so that
+    `diagnose()` can report the problem as a finding.
     """
     if len(urls) == 1:
         return create_factory(urls[0])
@@ -62,7 +62,7 @@ def create_diagnostics_factory(urls: Sequence[str]) -> BackendFactory:
 
 
 def validate_server_url(url: str) -> None:
-    """Check that `url` is the URL of a real server. `memory://` URLs are rejected.
+    """Check that `url` is a valid server URL, without connecting. Rejects `memory://` URLs.
 
     Raises:
         ValueError: The URL is invalid.
@@ -77,7 +77,7 @@ def validate_server_url(url: str) -> None:
 
 
 def is_redis_url(url: str) -> bool:
-    """Return whether `url` selects the Redis backend. Unknown schemes also select Redis."""
+    """Return whether `url` is a Redis URL. A URL with an unknown scheme counts as one."""
     return _get_backend_package(url) == "redis"
 
 

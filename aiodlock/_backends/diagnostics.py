@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class DiagnosticsConfig:
-    """The lock settings that the diagnostic checks assume. Durations are in seconds."""
+    """The lock settings that `aiodlock doctor` checks the server against, in seconds."""
 
     ttl: float = 30.0
     prefix: str = "aiodlock:"
@@ -17,7 +17,7 @@ class DiagnosticsConfig:
 
 
 def classify_latency(latencies_s: Sequence[float], config: DiagnosticsConfig) -> tuple[str, str]:
-    """Rate the measured latencies, and return the finding ID and a summary of the samples."""
+    """Return the `aiodlock doctor` finding ID for the measured latencies, and their summary."""
     worst_s = max(latencies_s)
     detail = (
         f"median {format_seconds(statistics.median(latencies_s))},"

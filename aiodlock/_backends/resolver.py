@@ -1,8 +1,8 @@
 """Host name resolution for backends that fail over between servers.
 
-One host name can cover several servers, as a Kubernetes headless service does. asyncio stops at the
-first address that accepts a TCP connection, even if that server is frozen, so the backends resolve
-names themselves and treat each address as a separate server.
+One host name, such as a Kubernetes headless service, can resolve to several servers. asyncio stops
+at the first address that accepts a TCP connection, even if that server is frozen, so the backends
+resolve names themselves and treat each address as a separate server.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class AddressRotation:
         return self._addresses[0]
 
     def advance_past(self, address: ServerAddress) -> None:
-        """Switch to the next address after `address` failed, unless it is no longer current."""
+        """Switch to the next address if the failed `address` is still the current one."""
         if address == self.current:
             self._addresses.rotate(-1)
 
@@ -115,9 +115,9 @@ async def probe_servers(
 ) -> list[_T | TransientError]:
     """Call `probe` concurrently for every server, and return each result or `TransientError`.
 
-    A host name such as `localhost` resolves to an IPv4 and an IPv6 address of the same server. To
-    avoid counting that server twice, only one address family is reported per host name: the one in
-    which more servers responded. `timeout` limits each DNS lookup, in seconds.
+    A host name such as `localhost` resolves to both an IPv4 and an IPv6 address of the same server.
+    To avoid counting that server twice, each host name contributes either its IPv4 results or its
+    IPv6 results, whichever has more successes. `timeout` limits each DNS lookup, in seconds.
     """
 
     async def probe_endpoint(endpoint: Endpoint) -> list[_T | BaseException]:

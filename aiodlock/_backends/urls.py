@@ -99,7 +99,7 @@ def redact_redis_url(url: str) -> str:
     try:
         parts = urlsplit(url)
         port_suffix = f":{parts.port}" if parts.port is not None else ""
-    # Do not show the URL, because the cause may be an unescaped character in the password.
+    # Do not show the URL. Parsing may have failed on an unescaped character in the password.
     except ValueError:
         return UNREADABLE_URL
     path = parts.path.rpartition("@")[2]

@@ -52,15 +52,15 @@ _CONCURRENCY_LIMITS: Final = {"acquire": 8, "poll": 4, "extend": 4, "release": 6
 # For each lock, at most this many of the client's waiters have a key in etcd. Any further waiters
 # queue inside the client and send no requests.
 _MAX_QUEUED_WAITERS: Final = 300
-# The interval at which a waiter far from the front of the queue lists the queue. The first value
-# applies while the watch for deleted keys is working, and the second while it is not.
+# A waiter that is far from the front of the queue reads the queue only this often. The longer
+# interval is used while the watch for deleted keys is working, and the shorter one otherwise.
 _LIST_INTERVAL_S, _UNWATCHED_LIST_INTERVAL_S = 6.0, 1.0
-# If the last attempt to acquire a lock times out, but etcd reported the lock as held within this
-# many seconds, the lock is reported as held instead of raising an error.
+# How long etcd's reply that a lock is held stays usable. If the final attempt to acquire the lock
+# times out, a reply that is newer than this is returned instead of an error.
 _MAX_REFUSAL_AGE_S: Final = 2.0
-# Joining a queue takes up to this many requests, so a poll may take this many times
-# `request_timeout`. If all the requests had to fit into one `request_timeout`, clients of a busy
-# etcd would keep timing out and starting over.
+# The maximum number of requests needed to join a queue. The timeout of a poll is `request_timeout`
+# multiplied by this number. With a shorter timeout, clients of a busy etcd would keep timing out
+# and starting over.
 _MAX_REQUESTS_PER_POLL: Final = 7
 
 
@@ -76,7 +76,7 @@ class _LocalWaiters:
     refused_at: float = 0.0
 
     def must_wait_locally(self, contender: EtcdContender) -> bool:
-        """Return whether `contender` must wait in the client before it creates a key in etcd."""
+        """Return whether `contender` is too far back among the local waiters to get an etcd key."""
         queued = itertools.islice(self.contenders.values(), _MAX_QUEUED_WAITERS)
         return not contender.revision and contender not in queued
 
@@ -123,7 +123,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         self._waiters[token] = waiter
 
     def subscribe(self, token: str) -> None:
-        """Do nothing, because the waiter's poll has already started the watch."""
+        """Do nothing, because `acquire()` has already started the etcd watch."""
 
     def remove_waiter(self, token: str) -> None:
         self._waiters.pop(token, None)
@@ -135,7 +135,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             for promoted_token in itertools.islice(
                 contenders, _MAX_QUEUED_WAITERS - 1, _MAX_QUEUED_WAITERS
             ):
-                # This waiter has moved up far enough to create its key in etcd.
+                # This waiter is now among the first `_MAX_QUEUED_WAITERS`, so wake it to create its
+                # key in etcd.
                 self._waiters[promoted_token].wake()
 
     async def acquire(
@@ -223,8 +224,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         if isinstance(result, Granted):
             return result
         remaining = await self._lease_pool.time_to_live(result.holder.lease_id)
-        # Ignore a remaining TTL of zero, because it does not prove that the cooldown has ended. A
-        # newly elected leader also reports zero for a lease that it has not loaded yet.
+        # A remaining TTL of zero does not prove that the cooldown has ended, so ignore it. A newly
+        # elected etcd leader reports zero for leases that it has not loaded yet.
         if remaining and result.holder.is_cooldown:
             remaining = self._cooldowns.observe(result.holder.lease_id, remaining)
             if remaining <= 0:
@@ -358,9 +359,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
     ) -> _T:
         """Run `step` as soon as the concurrency limit of `category` allows it.
 
-        At most half of `timeout` is spent waiting for a free slot. Without that limit, steps would
-        start just before their callers time out under heavy load, and no response would arrive in
-        time.
+        Waiting for a free slot may take at most half of `timeout`. This leaves time for etcd to
+        respond, even under heavy load.
         """
         limiter, deadline = self._limiters[category], clock.now() + timeout
         try:

@@ -19,7 +19,7 @@ _MAX_BATCH_SIZE: Final = 128  # The default of etcd's --max-txn-ops.
 class DeleteBatcher:
     """Deletes the keys of released locks in batches.
 
-    The queue has one key per pending release. If a request fails, all queued deletions fail.
+    Each pending release queues one key. If a request to etcd fails, all queued deletions fail.
     """
 
     def __init__(self, gateway: EtcdGateway) -> None:

@@ -1,8 +1,8 @@
 """Delete keys explicitly, because etcd may expire them much later than intended.
 
-Every leader election and every restart resets all etcd leases to their full TTL. For example, an
-election near the end of a 24-hour cooldown would start that cooldown again, and delay a daily job
-by a day. Repeated elections could delay the job indefinitely.
+Whenever etcd restarts or elects a new leader, it resets all leases to their full TTL. If that
+happened near the end of a 24-hour cooldown, the cooldown would start again and delay a daily job by
+a day. Repeated leader changes could delay the job indefinitely.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class CleanupTasks:
     def schedule(
         self, target: Hashable, start_at: float, request: Callable[[], Awaitable[object]]
     ) -> None:
-        """Schedule `request` for the time `start_at`, unless a task for `target` already exists."""
+        """Run `request` at `start_at`, unless a cleanup of `target` is already scheduled."""
         if not self._is_closed and target not in self._tasks:
             task = asyncio.create_task(
                 _retry_until_success(request, start_at), name="aiodlock cleanup"
@@ -73,15 +73,15 @@ class CooldownExpiryTracker:
 
     The etcd lease of a cooldown is never renewed or reused. The cooldown therefore ends no later
     than any expiry time that etcd has reported for that lease, and this class remembers the
-    earliest such time. This method does not depend on synchronized clocks. Only the
-    `_MAX_OBSERVED_COOLDOWNS` most recently seen cooldowns are remembered.
+    earliest such time. Clocks do not need to be synchronized. Only the `_MAX_OBSERVED_COOLDOWNS`
+    most recently seen cooldowns are remembered.
     """
 
     def __init__(self) -> None:
         self._ends_at: OrderedDict[str, float] = OrderedDict()
 
     def observe(self, lease_id: str, ttl_left: float) -> float:
-        """Record the TTL that etcd reported, and return an upper bound on the seconds left."""
+        """Record a cooldown's reported TTL, and return an upper bound on its remaining time."""
         now = clock.now()
         ends_at = min(self._ends_at.pop(lease_id, math.inf), now + ttl_left)
         self._ends_at[lease_id] = ends_at

@@ -39,21 +39,22 @@ Json: TypeAlias = Mapping[str, Any]
     _UNAUTHENTICATED,
 ) = 3, 5, 7, 9, 11, 16
 _STALE_TOKEN_MESSAGES: Final = ("revision of auth store is old", "user name is empty")
-# With this header, a member that has no leader rejects requests immediately and closes its watches.
+# This header tells an etcd server to reject requests and close watches immediately if it has lost
+# contact with the cluster's leader.
 _HEADERS: Final = {"Grpc-Metadata-hasleader": "true"}
 
 
 class ConnectError(TransientError):
-    """No member accepted a connection, so the request was not sent."""
+    """No etcd server accepted a connection, so the request was not sent."""
 
 
 class EtcdGateway:
-    """A client for etcd's JSON gateway that logs in and fails over between members."""
+    """A client for etcd's JSON gateway that handles authentication and failover."""
 
     def __init__(self, url: ParsedUrl, tls: ssl.SSLContext | None, request_timeout: float) -> None:
         self.url = url
         self.epoch = 0
-        """A counter of the Raft term changes seen in responses. 0 until the first response."""
+        """Incremented whenever etcd reports a different Raft term. 0 before the first response."""
         self._raft_term: str | None = None
         self._tls = tls
         self._members = AddressRotation(url.endpoints)
@@ -82,15 +83,15 @@ class EtcdGateway:
             member, response = await self._post(
                 method, await self._authenticate(stale_header=auth_header), body
             )
-            # The member rejected a token that was just issued. The credentials are valid, so the
-            # member must be faulty.
+            # The etcd server rejected an auth token that was just issued. The credentials are
+            # valid, so the server must be faulty.
             if _is_auth_token_rejected(response):
                 self._fail_over(member)
                 raise TransientError(f"{member}: {response['message']}")
         return self._check_response(member, response, ignore_code)
 
     async def fetch_text(self, path: str) -> str:
-        """Return a page outside the JSON API, such as `/metrics`."""
+        """Send a GET request to an endpoint such as `/metrics`, and return the body as text."""
         async with self._send_with_failover(path) as response:
             return (await response.read()).decode(errors="replace")
 
@@ -107,7 +108,7 @@ class EtcdGateway:
             yield response
 
     def copy_for_member(self, member: ServerAddress, request_timeout: float) -> EtcdGateway:
-        """Return a gateway that only connects to `member`, for use by `aiodlock doctor`.
+        """Return a gateway that connects to only one etcd server, for use by `aiodlock doctor`.
 
         It does not warn about old etcd versions, because `doctor` reports them as findings.
         """
@@ -123,13 +124,13 @@ class EtcdGateway:
 
     @property
     def _member_timeout_s(self) -> float:
-        """How long to wait for one member, leaving enough time to try another member."""
+        """The timeout for one etcd server, which leaves enough time to try a second server."""
         return self._request_timeout / min(2, len(self._members))
 
     async def _check_version(self) -> None:
         """Log a warning, at most once, if the etcd version has known bugs.
 
-        The check sends one extra request each time the client switches to another member.
+        The check sends one extra request each time the client switches to another etcd server.
         """
         is_due = self._should_check_version and self._checked_member != self._members.current
         if not is_due:
@@ -178,8 +179,8 @@ class EtcdGateway:
             return response
         code, message = response["code"], response["message"]
         if code == NOT_FOUND and "lease" not in message:
-            # "Not found" refers to the URL path here, not to an etcd lease. This server does not
-            # provide the API, so fail over to the next member.
+            # This "not found" error is about the URL path, not about an etcd lease. The server does
+            # not provide the JSON API, so fail over to the next server.
             code = None
         elif code == ignore_code:
             return {}
@@ -197,7 +198,7 @@ class EtcdGateway:
     async def _send_with_failover(
         self, path: str, auth_header: str = "", body: Json | None = None, *, is_stream: bool = False
     ) -> AsyncIterator[Response]:
-        """Send a request to the first member that accepts a connection."""
+        """Send a request to the first etcd server that accepts a connection."""
         http = self._http = self._http or HttpClient(self._tls)
         headers = {**_HEADERS, "Authorization": auth_header} if auth_header else _HEADERS
         failures: list[str] = []
@@ -207,7 +208,7 @@ class EtcdGateway:
             try:
                 # Only resolve the host name if there is no open connection. Otherwise, a DNS server
                 # that returns a different address each time would make the client keep switching
-                # members.
+                # between etcd servers.
                 if not http.is_connected(state.member):
                     async with asyncio.timeout(self._member_timeout_s):
                         state.member = await self._members.resolve_current()
@@ -219,8 +220,8 @@ class EtcdGateway:
             # Also fail over on cancellation, which is how the caller's timeout interrupts a
             # request.
             except BaseException as error:
-                # Do not fail over when an established watch ends, because that also happens on
-                # healthy members.
+                # Do not fail over when an established watch ends, because healthy servers also end
+                # watches.
                 if not (is_stream and state.may_be_sent):
                     self._fail_over(state.member)
                 if not isinstance(error, HTTP_ERRORS):
@@ -231,18 +232,19 @@ class EtcdGateway:
                 cause = error
         if self.url.user:
             # Discard the auth token, so that the next request logs in again. The cluster may be
-            # getting rebuilt, and requests with the old token would hang on the new cluster.
+            # unreachable because it is being rebuilt, and the new cluster would hang on requests
+            # that use the old token.
             self._auth_header = None
         raise ConnectError(f"cannot connect to etcd at {'; '.join(failures)}") from cause
 
     def _fail_over(self, member: ServerAddress) -> None:
-        """Switch from the failed `member` to the next member, unless that was already done."""
+        """Switch to the next etcd server if the failed `member` is still the current one."""
         if member != self._members.current:
             return
         self._members.advance_past(member)
-        # Close the idle connections and the watch, because they may be broken too. Also abort the
-        # requests in flight, unless there is no other member. In that case, keep them, because the
-        # member may still respond.
+        # Close the idle connections and the watch, because they may be broken too. Requests in
+        # flight are aborted only if there is another server to switch to. With a single server, it
+        # is better to keep waiting for their responses.
         current = self._members.current
         if self._http:
             self._http.abort(lambda each: each.is_done or each.is_stream or each.member != current)

@@ -98,9 +98,9 @@ class EtcdContender:
         return bool(self.revision or self._in_doubt_lease)
 
     def is_far_from_head(self, max_age_s: float) -> bool:
-        """Return whether this waiter was recently seen to be far from the front of the queue.
+        """Return whether this waiter is far from the front of the queue.
 
-        Only a listing of the queue from the last `max_age_s` seconds counts.
+        The result is False if the queue was last read more than `max_age_s` seconds ago.
         """
         is_fresh = clock.now() < self._listed_at + max_age_s
         return (
@@ -173,7 +173,10 @@ class EtcdContender:
         raise TransientError("the waiter's key was deleted from the queue")
 
     def make_grant(self, ttl: float) -> Granted:
-        """Return a grant that lasts `ttl` seconds, or until the etcd lease expires if sooner."""
+        """Build the result of a successful acquisition.
+
+        Its deadline is `ttl` seconds from now, but no later than the expiry of the etcd lease.
+        """
         assert self.lease is not None
         self._valid_until = min(clock.now() + ttl, self.lease.expires_at)
         deadline = clock.compute_deadline(self._valid_until - ttl, clock.to_milliseconds(ttl))
@@ -216,7 +219,10 @@ class EtcdContender:
         return bool(removed)
 
     async def release(self, cooldown_until: float | None) -> Released:
-        """Delete the key or, if `cooldown_until` is in the future, keep it as a cooldown marker."""
+        """Release the lock by deleting the key.
+
+        If `cooldown_until` is in the future, the key is kept until then to block the lock.
+        """
         self.is_abandoned = True
         self._release_count += 1
         await self._revoke_in_doubt_lease()
@@ -241,8 +247,8 @@ class EtcdContender:
     async def break_lock(self) -> Released:
         """Delete the key of the holder or waiter whose owner token is `self.token`.
 
-        This is used to break another client's lock. A key that marks a cooldown is deleted only if
-        `self.token` is the token of that cooldown.
+        This is used to break another client's lock. If the lock is in cooldown, its key has a
+        different token (see `make_cooldown_token()`), and `self.token` must match that one.
         """
         oldest = parse_entries(await self._gateway.request("kv/range", self._holder_query))
         was_retried = self._release_count > 0
@@ -258,7 +264,7 @@ class EtcdContender:
     async def _create_key(
         self, ttl: float, *, unless_exists: Json, on_failure: Sequence[Json] = ()
     ) -> Json:
-        """Create the key, unless a key exists in the range `unless_exists`."""
+        """Create this contender's key if the key range `unless_exists` is empty."""
         await self._revoke_in_doubt_lease()
         lease = self._in_doubt_lease = await self._lease_pool.acquire(
             ttl, _compute_min_lease_expiry(ttl)
@@ -309,12 +315,14 @@ class EtcdContender:
         return bool(entries) and entries[0].revision == self.revision
 
     async def _replace_outdated_lease(self, ttl: float, valid_until: float) -> bool:
-        """Move the key to a new etcd lease if its lease was granted before the last election.
+        """Move the key to a new etcd lease if its lease was granted by a former etcd leader.
 
-        A former leader may wrongly revoke such a lease (see `lease_pool.py`). A holder must make a
-        linearizable request before calling this method, because the response tells the client the
-        current Raft term. The loop repeats only if there is another election, and the request
-        timeout limits its duration.
+        A former leader may wrongly revoke such a lease (see `lease_pool.py`). A lock holder must
+        make a linearizable request before calling this method, so that the client knows the current
+        Raft term.
+
+        If etcd elects another leader in the meantime, the key is moved again. The request timeout
+        limits the total duration.
 
         Returns:
             False if the key no longer exists.
@@ -327,9 +335,10 @@ class EtcdContender:
         self, ttl: float, valid_until: float, *, is_cooldown: bool = False
     ) -> bool:
         """Attach the key to another etcd lease. Return False if the key is gone."""
-        # A cooldown needs a new etcd lease, because waiters use the lease's remaining TTL to tell
-        # when the cooldown ends. If the lease were reused, a former leader that missed its last
-        # renewal could report too short a TTL, and waiters would end the cooldown early.
+        # Never reuse an etcd lease for a cooldown. Waiters read the lease's remaining TTL to find
+        # out when the cooldown ends. A reused lease has been renewed, and a former etcd leader that
+        # missed the renewal could report too short a TTL. Waiters would then end the cooldown
+        # early.
         lease = await (
             self._lease_pool.grant(ttl)
             if is_cooldown

@@ -38,7 +38,7 @@ class MemberStatus(NamedTuple):
 async def diagnose(
     gateway: EtcdGateway, prefix: str, *, ttl: float, timeout: float
 ) -> list[tuple[str, str]]:
-    """Query each member in the URL separately, and return `(finding ID, text)` pairs."""
+    """Query each etcd server in the URL separately, and return `(finding ID, text)` pairs."""
     results = await probe_servers(
         gateway.url.endpoints,
         lambda address: _probe_member(gateway, address, prefix, timeout),
@@ -53,7 +53,7 @@ async def diagnose(
 def build_findings(
     members: Sequence[MemberStatus], unreachable: Sequence[str], *, ttl: float
 ) -> list[tuple[str, str]]:
-    """Build the findings from the members' statuses and the errors for unreachable members."""
+    """Build the `doctor` findings from the status or connection error of each etcd server."""
     return [
         *_check_version_and_ttl(members, ttl),
         *_check_quota(members),

@@ -40,7 +40,7 @@ class LockEntry(NamedTuple):
 
     @property
     def owner(self) -> str:
-        """The owner token, or the cooldown token if the lock is in cooldown."""
+        """The key's owner token. During a cooldown, a placeholder token is returned instead."""
         return tokens.make_cooldown_token(self.token) if self.is_cooldown else self.token
 
     @property
@@ -77,7 +77,7 @@ def parse_entries(response: Json) -> list[LockEntry]:
 
 
 def build_key_payload(sequence: int, *, is_cooldown: bool = False) -> str:
-    """Return the value to store in a key. Values sort in the order of `sequence`."""
+    """Return the value to store in a key. A higher `sequence` gives a value that sorts later."""
     return encode_base64(
         f"{sequence:012} {_COOLDOWN_MARKER if is_cooldown else format(time.time(), '.3f')}"
     )

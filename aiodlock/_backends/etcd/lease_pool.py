@@ -5,9 +5,9 @@ lease are both writes. With reuse, acquiring and releasing a lock takes two writ
 
 If an etcd leader freezes and later resumes, it revokes the leases that it believes have expired,
 even if a new leader has renewed them in the meantime. etcd's fix for this bug (etcd#15247) is
-incomplete as of 3.5.30. The client therefore trusts a renewal only if there has been no election
-since the lease was granted. After an election, it moves its keys to new leases, which the former
-leader does not know about.
+incomplete as of 3.5.30. The client therefore trusts a renewal only if the etcd leader has not
+changed since the lease was granted. After a leader change, the client moves its keys to new leases,
+which the former leader does not know about.
 """
 
 from __future__ import annotations
@@ -72,21 +72,21 @@ class EtcdLeasePool:
     async def grant(self, ttl: float) -> EtcdLease:
         """Create a new etcd lease that lasts at least `ttl` seconds."""
         if not self._gateway.epoch:
-            # The client needs any response from etcd to learn the current Raft term. Looking up an
-            # unused lease ID works for this, because it requires no permissions.
+            # The current Raft term is not known yet, but every etcd response includes it. Look up
+            # an arbitrary lease ID to get a response, because that requires no permissions.
             await self.time_to_live("1")
-        # Record the epoch before sending the request. An election may happen during the request,
-        # and the lease must then be treated as belonging to the earlier term.
+        # Record the epoch before sending the request. If etcd elects a new leader during the
+        # request, the lease must count as granted by the old leader.
         ttl_s, sent_at, epoch = round_up_ttl(ttl), clock.now(), self._gateway.epoch
         response = await self._gateway.request("lease/grant", {"TTL": ttl_s})
         return EtcdLease(response["ID"], ttl_s, sent_at + ttl_s, epoch)
 
     def is_from_current_term(self, lease: EtcdLease) -> bool:
-        """Return whether no election has been observed since `lease` was requested."""
+        """Return whether `lease` was requested during the latest known Raft term."""
         return lease.epoch == self._gateway.epoch
 
     async def keep_alive(self, lease: EtcdLease, valid_until: float) -> bool:
-        """Renew `lease` unless it already lasts until `valid_until`. Return False if it expired."""
+        """Renew `lease` if it would expire before `valid_until`. Return False if it has expired."""
         if lease.expires_at < valid_until:
             sent_at = clock.now()
             response = await self._gateway.request("lease/keepalive", {"ID": lease.id})
@@ -98,8 +98,8 @@ class EtcdLeasePool:
     def recycle(self, lease: EtcdLease | None) -> None:
         """Return `lease` to the pool for reuse.
 
-        No key may be attached to the lease, and there must be no unanswered request that could
-        still attach a key to it.
+        The caller must make sure that the lease has no key, and that no delayed request can still
+        attach a key to it.
         """
         if lease is not None:
             self._idle.append(lease)
@@ -109,7 +109,10 @@ class EtcdLeasePool:
         await self._gateway.request("lease/revoke", {"ID": lease_id}, ignore_code=NOT_FOUND)
 
     async def time_to_live(self, lease_id: str) -> float | None:
-        """Return a lease's remaining seconds, rounded up, or None for the ID "0" (no lease)."""
+        """Return the remaining TTL of a lease, rounded up to whole seconds.
+
+        Return None if `lease_id` is "0", which means that a key has no lease.
+        """
         if lease_id == "0":
             return None
         response = await self._gateway.request(

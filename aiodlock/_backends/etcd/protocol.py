@@ -1,10 +1,10 @@
-"""Send HTTP requests to etcd members using aiohttp.
+"""Send HTTP requests to etcd servers using aiohttp.
 
 aiohttp automatically retries only idempotent HTTP methods. Every request that changes a lock is a
 POST, so it is never sent twice.
 
 This module adds two features that failover needs. It records whether a failed request may have been
-sent, and it can close all connections to one member.
+sent, and it can close all connections to one server.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _IDLE_TIMEOUT_S: Final = 60.0
 
 
 class RequestState:
-    """The state of one request to a member."""
+    """The state of one HTTP request to an etcd server."""
 
     def __init__(self, member: ServerAddress, *, is_stream: bool) -> None:
         self.member = member
@@ -47,7 +47,7 @@ class RequestState:
 
 
 class Response:
-    """The body of a member's response."""
+    """The body of an HTTP response from an etcd server."""
 
     def __init__(self, member: ServerAddress, response: aiohttp.ClientResponse) -> None:
         self.member = member
@@ -72,8 +72,10 @@ class _TrackingConnector(aiohttp.TCPConnector):
 
     def __init__(self, tls: ssl.SSLContext | None) -> None:
         # The number of connections is unlimited, so that a request to extend a lease never waits
-        # behind the requests of waiters. The resolver is never used, because we connect to IP
-        # addresses. It is only specified to keep aiohttp from starting aiodns if that is installed.
+        # behind the requests of waiters.
+        #
+        # We connect to IP addresses, so no DNS resolver is needed. Passing one anyway stops aiohttp
+        # from starting aiodns.
         super().__init__(
             ssl=tls or True,
             limit=0,
@@ -81,7 +83,7 @@ class _TrackingConnector(aiohttp.TCPConnector):
             resolver=aiohttp.ThreadedResolver(),
         )
         self.users: dict[asyncio.Transport, RequestState] = {}
-        # For each task, the callback to run when that task's request gets a connection.
+        # Callbacks to run when a request gets its connection, keyed by the requesting task.
         self.on_connect: dict[object, Callable[[asyncio.Transport], None]] = {}
 
     async def connect(self, *args: Any, **kwargs: Any) -> aiohttp.connector.Connection:
@@ -96,7 +98,7 @@ class _TrackingConnector(aiohttp.TCPConnector):
         return connection
 
     def abort(self, select: Callable[[RequestState], bool]) -> None:
-        """Abort each connection for whose current or most recent request `select` returns True."""
+        """Abort the connections whose most recent request matches the predicate `select`."""
         for transport, state in tuple(self.users.items()):
             if select(state):
                 state.is_aborted |= not state.is_done
@@ -111,11 +113,11 @@ class _TrackingConnector(aiohttp.TCPConnector):
             transport.abort()
 
     def __del__(self, _warnings: Any = None) -> None:
-        """Disable aiohttp's finalizer, which in a forked child closes the parent's connections."""
+        """Do nothing. After a fork, aiohttp's finalizer would close the parent's connections."""
 
 
 class HttpClient:
-    """Sends HTTP requests to etcd members.
+    """Sends HTTP requests to etcd servers.
 
     Each concurrent request uses its own connection. Idle connections are closed after 60 seconds.
     """
@@ -191,7 +193,7 @@ class HttpClient:
             connector.on_connect.pop(task, None)
 
     def abort(self, select: Callable[[RequestState], bool]) -> None:
-        """Abort each connection for whose current or most recent request `select` returns True."""
+        """Abort the connections whose most recent request matches the predicate `select`."""
         self._connector.abort(select)
 
     async def aclose(self) -> None:

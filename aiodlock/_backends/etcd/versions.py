@@ -4,7 +4,7 @@ Older versions have these bugs:
 
 - A leader whose disk has stalled can revoke leases that have not expired (etcd#15247).
 - Renewing a lease can appear to succeed although the lease was revoked (etcd#20547).
-- A member that was paused can serve stale reads (etcd#20418).
+- A server that was paused can serve stale reads (etcd#20418).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def parse_version(page: str) -> str:
 
 
 def has_known_bugs(version: str) -> bool:
-    """Return whether `version` has bugs that can give a lock two holders."""
+    """Return whether this etcd version has bugs that can let two clients hold the same lock."""
     major, minor, patch = map(int, version.split("."))
     series = major, minor
     return series < min(_FIRST_FIXED_PATCH) or patch < _FIRST_FIXED_PATCH.get(series, 0)

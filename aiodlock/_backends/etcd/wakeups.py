@@ -4,8 +4,8 @@ A waiter is woken when the keys ahead of it have been deleted, or when the watch
 deletion. Being woken does not give a waiter the lock. The waiter must poll etcd to confirm that its
 key is now the oldest, and to extend the key to the lock's full TTL.
 
-The watch can report that a key was deleted before the client receives an earlier poll response that
-still lists that key. To handle this, the watcher remembers recent deletions and checks them
+A watch event can overtake a poll response, so the response may list a key that the watch has
+already reported as deleted. To handle this, the watcher remembers recent deletions and checks them
 whenever a waiter registers.
 """
 
@@ -46,7 +46,8 @@ class DeletionWatcher:
         self._needed_until = 0.0  # The watch stops at this time. Each poll moves the time forward.
         # If no message arrives by this time, the watch is considered broken.
         self._response_due_at = math.inf
-        # All deletions after this revision are known. Infinite while there is no working watch.
+        # The watcher knows of every deletion after this revision. The value is infinity while the
+        # watch is not running.
         self._start_revision = math.inf
         # Maps each recently deleted key to the revision at which it was deleted.
         self._deleted: OrderedDict[str, int] = OrderedDict()
@@ -85,10 +86,11 @@ class DeletionWatcher:
             del self._waiters_by_predecessor[contender.predecessors[-1].key]
 
     def expect_deletion_event(self, entry: LockEntry, seen_revision: int) -> None:
-        """Record that a poll found `entry` to be deleted, so the watch should report that soon.
+        """Check that the watch still works, after a poll found that `entry` was deleted.
 
-        `entry` still existed at `seen_revision`. If the watch receives no message within the
-        request timeout, it is considered broken.
+        The watch should report the same deletion. If it receives no message within the request
+        timeout, it is considered broken. `seen_revision` is a revision at which `entry` still
+        existed.
         """
         if seen_revision >= self._start_revision and not self._is_deleted(entry):
             self._start_response_timeout()
@@ -111,7 +113,7 @@ class DeletionWatcher:
         for contender, wake in waiters.values() if was_subscribed else ():
             contender.predecessors = []
             wake()
-        # Wait before finishing, because a new watch cannot start until this task is done.
+        # Delay the next attempt to watch. A new watch starts only after this task has finished.
         await asyncio.sleep(_RETRY_DELAY_S)
 
     async def _read_stream(self) -> None:

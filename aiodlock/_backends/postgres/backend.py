@@ -164,8 +164,9 @@ class PostgresBackend(
             if retry
             else self._request(make_call(), timeout)
         )
-        # If a hand-over was attempted, release its ticket too. The lease must be released first,
-        # because until then a delayed hand-over request could still create the ticket.
+        # A failed `hand_over()` may have replaced the lease with a ticket, so release the ticket
+        # too. Do this after releasing the lease, because a delayed hand-over request can create the
+        # ticket for as long as the lease exists.
         if acquisition.handed_over is not None:
             await self.release(
                 acquisition.handed_over, timeout=timeout, cooldown_until=cooldown_until, retry=retry
@@ -213,9 +214,9 @@ class PostgresBackend(
         timeout: float,
     ) -> NotOwned | None:
         acquisition, state = lease.acquisition, lease.acquisition.get_backend_state()
-        # Count this request as a release until its response arrives. If the response is lost, a
-        # later release may find the lease already gone, and must know that this request could be
-        # the cause.
+        # This request ends the lease, so count it as a release until its response arrives. If the
+        # response is lost, a later `release()` may find the lease gone. The count tells that call
+        # that this client may have ended the lease itself.
         state.release_count += 1
         reply = await self._request_with_retry(
             lambda: self._build_lease_call(lease, operation, duration_ms, payload), timeout
@@ -315,10 +316,10 @@ class PostgresBackend(
 
     @property
     def is_subscribed(self) -> bool:
-        # Notifications do not work behind a connection pooler, so waiters normally poll often. With
-        # many waiters, those polls would delay the first waiter in the queue. In that case, return
-        # True anyway, which makes the waiters poll rarely. `HeadWaiterPoller` still wakes the first
-        # waiter often.
+        # Notifications do not work behind a connection pooler, so waiters poll frequently. If there
+        # are many waiters, their polls delay the waiter at the front of the queue. To avoid that,
+        # report an active subscription, which makes the waiters poll less often. `HeadWaiterPoller`
+        # still wakes the first waiter frequently.
         return self._batcher.is_subscribed or (
             self._batcher.is_pooled and len(self._waiters) > MAX_BATCH_SIZE
         )
@@ -381,7 +382,7 @@ def _parse_not_owned(reply: list[Any]) -> NotOwned | None:
 def _make_acquire_error(
     acquisition: Acquisition[AcquisitionState], status: str, value: str | None = None
 ) -> Exception:
-    """Return the exception for an acquire call that was neither granted nor refused."""
+    """Return the exception for an acquire reply with a status other than "ours" or "refused"."""
     if status == "kept":
         return CachedResultFound(b64decode(value or "").decode(errors="surrogateescape"))
     if status == "taken":

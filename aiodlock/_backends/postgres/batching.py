@@ -32,9 +32,9 @@ from .commands import CallResult, ProcedureCall
 from .connection import PostgresDatabase, translate_error
 
 MAX_BATCH_SIZE: Final = 100
-# The query `_CANCEL_ABANDONED` cancels calls that have exceeded their timeout, and identifies them
-# by their SQL text. The text includes the timeout, so that a client never cancels the calls of
-# another client that has a longer timeout.
+# `_CANCEL_ABANDONED` cancels calls that have timed out, which it finds by their SQL text.
+# `_STATEMENT` includes the timeout in that text, so that clients with different timeouts never
+# cancel each other's calls.
 _STATEMENT: Final = "CALL {schema}.aiodlock_v1($1, $2, $3, NULL) /* timeout {timeout_ms} ms */"
 _CANCEL_ABANDONED: Final = """
 SELECT pg_cancel_backend(pid) FROM pg_stat_activity
@@ -60,7 +60,7 @@ class NotificationListener(Protocol):
 class RequestBatcher:
     """Sends procedure calls in batches.
 
-    The queues are bounded, because each calling task or lease has at most one call in them.
+    The number of queued calls is bounded, because each task or lease queues only one at a time.
     """
 
     is_pooled = False
@@ -191,11 +191,10 @@ class RequestBatcher:
         self.is_pooled = not await self._database.has_dedicated_session(connection)
         timeout_ms = min(clock.to_milliseconds(self._request_timeout), _MAX_TIMEOUT_MS)
         statement = _STATEMENT.format(schema=self._database.schema, timeout_ms=timeout_ms)
-        # A server process that is waiting for a standby does not notice that its client has
-        # disconnected, so each timed-out request would leave a process behind. On a direct
-        # connection, `statement_timeout` ends the wait. Behind a pooler, that setting would also
-        # affect other applications, so explicitly cancel the calls that have exceeded their
-        # timeout.
+        # A server process that is waiting for a standby does not notice when its client
+        # disconnects, so each timed-out request would leave a process behind. On a direct
+        # connection, `statement_timeout` prevents that. Behind a pooler, the setting would leak to
+        # other applications, so cancel the timed-out calls explicitly instead.
         if self.is_pooled:
             with suppress(asyncpg.InsufficientPrivilegeError):
                 await connection.execute(_CANCEL_ABANDONED, statement, timeout_ms)

@@ -30,8 +30,9 @@ class ProcedureCall:
     """One call in a batch. The meaning of `duration_ms` and `payload` depends on `operation`."""
 
     owner = holder_slot = ""  # `holder_slot` is stored in the `seat` column. See `sql/tables.sql`.
-    # The call's second duration. For an acquire call, this is the TTL of the waiter's queue entry.
-    # For a release call, it is the TTL of the tombstone (see `ReleaseCall`).
+    # The second of the two durations that the procedure accepts. For an acquire call, this is the
+    # TTL of the waiter's queue entry. For a release call, it is the TTL of the tombstone (see
+    # `ReleaseCall`).
     secondary_ms = 0
     timeout_message = "request timed out"
 

@@ -41,9 +41,9 @@ _MISSING_SCHEMA_SQLSTATES: Final = ("42883", "42P01")
 _DENIED_SQLSTATES: Final = ("28", "3D000", "3F000", "42501", "42704", "22023")
 # PgBouncer uses one SQLSTATE for all errors, so only the message distinguishes them.
 _POOLER_DENIED_PATTERN: Final = re.compile("authentication failed|no such|unsupported startup")
-# The connection attempts to all hosts in the URL start within this many seconds.
+# Connection attempts to the hosts in the URL are staggered over this many seconds.
 _HOST_SPREAD_S: Final = 1.0
-# The connection attempts to all IP addresses of one host start within this many seconds.
+# Connection attempts to the IP addresses of one host are staggered over this many seconds.
 _ADDRESS_SPREAD_S: Final = 0.5
 _FIND_SCHEMA: Final = (
     "SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = 'aiodlock_lease'::regclass"
@@ -54,7 +54,7 @@ class PostgresDatabase:
     """Opens connections to the database that an asyncpg or SQLAlchemy URL refers to.
 
     Raises:
-        TypeError, ValueError: The URL is invalid. The message never includes any part of it.
+        TypeError, ValueError: The URL is invalid. The message never quotes the URL.
     """
 
     schema = ""
@@ -139,8 +139,8 @@ class PostgresDatabase:
     async def has_dedicated_session(self, connection: Any) -> bool:
         """Return whether `connection` always reaches the same server process.
 
-        A connection pooler reports a fake process ID at login. It is detected by comparing that ID
-        with the result of `pg_backend_pid()`.
+        A connection pooler reports a fake process ID at login, so this method compares the reported
+        ID with the result of `pg_backend_pid()`.
         """
         pid = connection.get_server_pid()
         return self._is_session_pooler or pid == await connection.fetchval(
@@ -197,8 +197,8 @@ def _combine_errors(errors: Sequence[Exception]) -> Exception:
 async def _resolve_host(host: str) -> Sequence[str | None]:
     """Return the IP addresses of a URL's host, or `[None]` to leave the choice to asyncpg."""
     name = unquote(host.partition(":")[0])
-    # An empty name (which selects PGHOST), a Unix socket path and an IPv6 address need no lookup
-    # here.
+    # Skip the DNS lookup for a Unix socket path, an IPv6 address, or an empty name (for which
+    # asyncpg uses PGHOST).
     if not name or name.startswith(("/", "[")):
         return [None]
     return [address.ip for address in await resolve_endpoint(Endpoint(name, 0))]

@@ -14,7 +14,7 @@ from typing import Final
 
 from ..._core.backend import Waiter
 
-# The poll interval grows while the lock has the same holder, and is reset when the holder changes.
+# Polling backs off exponentially, and returns to the minimum interval when the holder changes.
 _MIN_POLL_INTERVAL_S: Final = 0.01
 _BACKOFF_FACTOR: Final = 1.3
 _MAX_POLL_INTERVAL_S: Final = 1.0

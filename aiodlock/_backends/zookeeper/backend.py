@@ -212,7 +212,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         self._waiters[token] = waiter
 
     def subscribe(self, token: str) -> None:
-        """Do nothing, because each poll sets the watch."""
+        """Do nothing, because `acquire()` already sets a ZooKeeper watch for the waiter."""
 
     def remove_waiter(self, token: str) -> None:
         self._waiters.pop(token, None)
@@ -223,7 +223,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             self._cleanup_timer.cancel()
         self._drop_idle_queues(listed_before=math.inf)
         # Closing a session deletes its znodes, which would free locks that tasks are still using.
-        # Let such sessions expire instead of closing them.
+        # If a session still has such locks, let it expire instead.
         queues = self._queues.values()
         holding_sessions = {
             queue.session

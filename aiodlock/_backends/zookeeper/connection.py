@@ -6,9 +6,9 @@ session therefore expires and its locks are freed, just as a lease would expire.
 
 A reply to a ping does not prove that the leader knows about the ping, because the client may be
 connected to a follower. A follower answers pings even when it is cut off from the leader, and it
-reports active sessions to the leader only twice per tick (the server's `tickTime`). The client
-therefore treats a ping as confirmed only after a write, sent at least half a tick after that ping,
-has succeeded.
+reports active sessions to the leader only twice per tick (the server's `tickTime`). To confirm that
+the leader has seen a ping, the client therefore needs a successful write that was sent at least
+half a tick after the ping.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from ..urls import ParsedUrl
 from . import protocol
 from .protocol import RequestDeniedError, ZooKeeperConnection
 
-# These are fractions of the session timeout. The leader may take half a tick (the server's
-# `tickTime`) to learn of a ping. The session timeout is at least two ticks, so that delay is at
-# most a quarter of the timeout. Another twelfth of the timeout is allowed for the time between two
-# pings. The remaining two thirds are the longest TTL that a lease can have.
+# The session timeout is divided into three parts. One quarter allows for the delay until the
+# ZooKeeper leader learns of a ping. (That delay is at most half of the server's `tickTime`, and a
+# session timeout is at least twice `tickTime`.) One twelfth allows for the interval between pings.
+# The remaining two thirds are the maximum TTL of a lease.
 _PING_LAG_RATIO, _LEASE_RATIO = 1 / 4, 2 / 3
-# These fractions are used instead if the server reduced the session timeout to its
-# `maxSessionTimeout`. That maximum is many ticks long, so the leader's delay in learning of a ping
-# is a smaller fraction of the timeout.
+# The ratios for a session whose timeout the server has capped at `maxSessionTimeout`. That timeout
+# is much longer than `tickTime`, so a smaller part of it is enough to allow for the delay until the
+# leader learns of a ping.
 _CAPPED_PING_LAG_RATIO, _CAPPED_LEASE_RATIO = 1 / 8, 3 / 4
 _PINGS_PER_TIMEOUT: Final = 16
 _MAX_TIMEOUT_MS: Final = 0x7FFFFFFF
@@ -71,7 +71,7 @@ class ZooKeeperSession:
         self._last_error: Exception | None = None
         self._state_changed = asyncio.Event()
         self._connect_task: asyncio.Task[None] | None = None
-        # The leader is known to have heard from this session at or after this time.
+        # A lower bound on the time when the ZooKeeper leader last heard from this session.
         self._confirmed_at = 0.0
         # For each recent ping, the time when it was sent and the time when its reply arrived.
         self._pings: deque[tuple[float, float]] = deque(maxlen=_PINGS_PER_TIMEOUT)
@@ -102,7 +102,7 @@ class ZooKeeperSession:
         )
 
     async def ensure_connected(self) -> ZooKeeperConnection:
-        """Return the connection, waiting until one is open or every server has been tried.
+        """Return the open connection, connecting to a server first if necessary.
 
         Raises:
             TransientError: No server accepted the connection, or the session has ended.
@@ -160,7 +160,7 @@ class ZooKeeperSession:
     async def _connect(self) -> None:
         """Try the servers in turn until one accepts the connection.
 
-        After each failed round, the delay before the next round grows, up to about half a second.
+        If all servers fail, retry with exponential backoff, up to a delay of about half a second.
         """
         if self._connection is not None:
             self.servers.advance_past(self.servers.current)
@@ -200,7 +200,7 @@ class ZooKeeperSession:
         return min(self._request_timeout, self.timeout_ms / 5000 or self._request_timeout)
 
     async def _connect_to_server(self, server: ServerAddress, timeout_s: float) -> None:
-        """Connect to `server`, or set `has_ended` if it reports that the session has expired."""
+        """Connect to `server`. If the server reports that the session expired, set `has_ended`."""
         async with asyncio.timeout(timeout_s):
             _, connection = await asyncio.get_running_loop().create_connection(
                 lambda: ZooKeeperConnection(timeout_s),

@@ -30,8 +30,9 @@ from .lock_queue import LockQueue, LockZnode, parse_znode
 from .protocol import RequestDeniedError, ZooKeeperConnection
 
 _RETRY_DELAY_S: Final = 0.5
-# ZooKeeper's sequence numbers overflow at 2**31. Beyond this limit, new znodes are withdrawn, so
-# that the queue empties. The lock's parent znode is then recreated, which resets the numbers.
+# ZooKeeper's sequence numbers overflow at 2**31. A client that gets a number above this limit
+# deletes its znode again, so the queue eventually empties. The lock's parent znode is then
+# recreated, which resets the numbers.
 _MAX_SEQUENCE: Final = 2_000_000_000
 
 
@@ -42,11 +43,11 @@ class ZooKeeperContender:
     """
 
     queue: LockQueue | None = None
-    """The queue in which this contender may have a znode."""
+    """The lock's queue, or None if this contender is known to have no znode."""
     is_in_doubt = False
     is_abandoned = False
     _znode: LockZnode | None = None
-    # The znode directly ahead of ours in the queue, or None if no watch is set on it.
+    # The znode that we are watching, which is directly ahead of ours in the queue.
     _predecessor: LockZnode | None = None
     _delete_was_sent = False
     _create_count = 0
@@ -71,7 +72,7 @@ class ZooKeeperContender:
         return self._znode is not None
 
     def poll_from_cache(self, waiter_ttl_ms: int) -> Refused | None:
-        """Answer a poll from the cached copy of the queue, or return None if a request is needed.
+        """Return a waiter's status from the cached queue, or None if the server must be asked.
 
         The cached copy is used only if it is recent and the znode ahead of this waiter is being
         watched. This mainly saves requests when the queue is long.
@@ -154,7 +155,7 @@ class ZooKeeperContender:
         queue.contenders.add(self)
 
     def detach_from_queue(self) -> None:
-        """Remove this contender from its queue, after its znode is gone or cannot be deleted."""
+        """Stop tracking this contender's znode, once it is gone or can no longer be deleted."""
         if self.queue is not None:
             self.queue.contenders.discard(self)
         if self._timer is not None:
@@ -314,8 +315,8 @@ class ZooKeeperContender:
             # The parent path given in the URL may not exist yet, so create any missing parts of it.
             parts = queue.path.split("/")
             for path in ("/".join(parts[:depth]) for depth in range(2, len(parts))):
-                # Check whether the znode exists first, because the user may not have permission to
-                # create znodes at this level.
+                # Only create the znode if it is missing. The ZooKeeper user may not have permission
+                # to create znodes this high in the tree.
                 if not await connection.request(protocol.pack_exists(path)):
                     await connection.request(create(path, protocol.PERSISTENT))
         return None
@@ -323,8 +324,8 @@ class ZooKeeperContender:
     async def _find_znode_after_lost_reply(
         self, queue: LockQueue, connection: ZooKeeperConnection
     ) -> None:
-        # Send a write before listing the queue. An earlier request that went through another server
-        # may not have been committed yet, and the write makes the listing wait for it.
+        # An earlier request, sent through another server, may not be committed yet. Send a write
+        # first, which makes the server wait for earlier requests before it lists the queue.
         connection.request(protocol.pack_set_empty_data(queue.path))
         await queue.refresh(connection)
         self._znode = next(

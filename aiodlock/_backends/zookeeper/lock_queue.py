@@ -4,9 +4,9 @@ Each lock is stored as a container znode. Each holder or waiter creates an ephem
 child of it, named `<owner token>|<ttl in ms>|<attempt>|<sequence number>`.
 
 The server assigns increasing sequence numbers, so a new znode can never get ahead of an existing
-znode. If a listing of the queue includes a waiter's znode, it therefore also includes every znode
-that can still be ahead of that waiter, no matter how old the listing is. This lets tasks share one
-listing and rarely refresh it.
+znode. Once a listing of the queue includes a waiter's znode, it includes every znode that can be
+ahead of that waiter, however old the listing gets. Tasks can therefore share one listing and rarely
+need to refresh it.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from .connection import ZooKeeperSession
 from .protocol import ReplyReader, ZooKeeperConnection
 
 _ZNODE_PATTERN: Final = re.compile(r"(.+)\|([0-9]{1,10})\|[0-9]+\|(-?[0-9]{1,10})")
-# A listing of the queue is reused for this many seconds per znode in it. Longer queues are thus
-# listed less often, and the number of znodes listed per second stays constant.
+# The cached queue expires after this many seconds multiplied by its length. Longer queues are
+# therefore refreshed less often, which keeps the load on the server constant.
 _MAX_AGE_PER_ZNODE_S: Final = 0.001
 _MAX_LISTED_WAITERS: Final = 1000
 _MAX_INSPECT_ATTEMPTS: Final = 5
@@ -97,7 +97,7 @@ class LockQueue:
             del self.znodes[index]
 
     async def refresh(self, connection: ZooKeeperConnection) -> None:
-        """List the queue again. The listing reflects all earlier requests on `connection`."""
+        """Reload the queue from the server, after all earlier requests on `connection` have run."""
         reply = await connection.request_coalesced(protocol.pack_get_children(self.path))
         if reply is None:
             self.znodes = []

@@ -46,8 +46,8 @@ _DENIED_MESSAGES: Final = {
     -124: "the server requires another authentication scheme, such as SASL",
     -125: "the quota for the path is exceeded",
 }
-# This limit is large enough for a list of 500,000 znode names. It also detects a server that speaks
-# a text protocol, because any four ASCII letters exceed the limit when they are read as a length.
+# This limit is large enough for a list of 500,000 znode names. It also catches connections to other
+# kinds of server, such as HTTP. Text that is misread as a 4-byte message length exceeds the limit.
 _MAX_MESSAGE_BYTES: Final = 1 << 27
 # The read timeout is checked at least this often, in case `read_timeout_s` has been reduced.
 _TIMEOUT_CHECK_INTERVAL_S: Final = 0.25
@@ -179,7 +179,7 @@ class ZooKeeperConnection(asyncio.Protocol):
         connection closes.
         """
         self._last_xid = 0
-        # The requests that are waiting for a reply. The read timeout limits how long they wait.
+        # The requests that are waiting for a reply. They fail if the read timeout expires.
         self._pending: deque[tuple[int | None, ReplyFuture]] = deque()
         self._write_buffer: list[bytes] = []
         self._coalesced: dict[bytes, ReplyFuture] = {}

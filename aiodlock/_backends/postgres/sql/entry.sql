@@ -5,9 +5,8 @@
 --
 -- _schema   Quoted name of this procedure's schema. The caller's search path is ignored.
 -- _calls    One row per call. The columns are the operation, the lock name, the owner token or
---           lease value, the seat (which identifies a shared holder, see aiodlock_lease), two
---           durations in milliseconds, and a payload. The rows must be sorted by lock name to
---           prevent deadlocks.
+--           lease value, the value of the "seat" column (see aiodlock_lease), two durations in
+--           milliseconds, and a payload. The rows must be sorted by lock name to prevent deadlocks.
 -- _skips    What to do if another transaction has locked a row. If false, the whole batch fails
 --           after waiting for 200 ms. If true, the call is skipped and returns ["blocked"].
 -- _answers  Output. A JSON array with one reply per call. An extra last item maps lock names to
@@ -41,16 +40,16 @@ BEGIN
   -- Decide whether the commit must be durable. Grants must survive a crash. Losing a poll or a
   -- plain release is harmless, because any queue entry or lease that is left over simply expires.
   --
-  -- A retried call may find that its first attempt already did the work. The retry still locks a
-  -- row, which counts as a write. Its commit therefore waits until the standby has also received
-  -- the first attempt.
+  -- A retried call may find that its first attempt already succeeded, and change nothing. The
+  -- result is still durable. The retry locks a row, which counts as a write, so its commit waits
+  -- until the standby has received all earlier writes.
   IF NOT _must_last THEN
     _settings := set_config('synchronous_commit', 'off', true);
   ELSIF current_setting('synchronous_commit') IN ('off', 'local') THEN
     _settings := set_config('synchronous_commit', 'on', true);
   END IF;
-  -- The client assumes that any warning means that the standby did not confirm the commit. Warnings
-  -- were therefore suppressed until now, and are enabled only for the commit.
+  -- Enable warnings only for the commit. The client treats any warning as a sign that the standby
+  -- did not confirm the commit, so other warnings must not reach it.
   _settings := set_config('client_min_messages', 'warning', true);
   -- Commit before replying, so that a client that does not read the reply cannot keep rows locked.
   COMMIT;
@@ -92,7 +91,8 @@ BEGIN
       END IF;
     END IF;
 
-    -- Lock the main row of the lock. If the row does not exist, create it and try again.
+    -- Fetch the lock's main row from aiodlock_lease, and take a row lock on it. If the row does not
+    -- exist, create it and try again.
     WHILE _call[1] NOT IN ('inspect', 'names') LOOP
       SELECT * INTO _row FROM aiodlock_lease WHERE name = _call[2] AND seat = '' FOR NO KEY UPDATE;
       EXIT WHEN FOUND;
@@ -122,7 +122,7 @@ BEGIN
         WHEN 'hand_over' THEN aiodlock_v1_hand_over(_row, _call[3], _call[5]::int8, _call[7])
         WHEN 'keep' THEN aiodlock_v1_keep(_row, _call[3], _call[5]::int8, _call[7])
         WHEN 'inspect' THEN aiodlock_v1_inspect(_call[2], _call[7] IS NOT NULL)
-        -- Remove the closing brace from the key, which leaves the prefix to search for.
+        -- Keys end with a closing brace. Remove it to get the prefix to search for.
         WHEN 'names' THEN aiodlock_v1_names(left(_call[2], -1))
       END;
       _must_last := true;
@@ -143,8 +143,8 @@ BEGIN
   END IF;
 END $$;
 
--- Guard a lease inside the user's transaction. This locks the lease's row, so that the lock cannot
--- be granted to another owner until the transaction ends.
+-- Implement Lease.guard(). This locks the lease's row in the user's transaction, so that the lock
+-- cannot be granted to another owner until the transaction ends.
 --
 -- Return true if the lease is still held, and false if it is not. Return NULL if the row was
 -- locked, but the transaction's snapshot may be too old to show the current owner. The client must
@@ -180,9 +180,9 @@ BEGIN
     WHERE name = _name AND seat = _seat AND value = _value AND ends > clock_timestamp());
 END $$;
 
--- Return the advisory lock key that shows that a lease is guarded by a transaction. pg_locks does
--- not list row locks, so aiodlock_v1_guard also takes a shared advisory lock with this key. That
--- advisory lock only makes the guard visible to inspection. It does not block any operation.
+-- Return the key of the advisory lock that Lease.guard() takes for a lease. Row locks do not appear
+-- in pg_locks, so aiodlock_v1_guard also takes this shared advisory lock to let inspection find the
+-- transaction. The advisory lock does not block any operation.
 CREATE OR REPLACE FUNCTION aiodlock_v1_guard_id(_name text, _seat text)
 RETURNS int8 LANGUAGE sql STABLE AS $$
   SELECT hashtextextended(current_schema() || ' ' || _name || _seat, 0)
@@ -224,7 +224,7 @@ END $$;
 --    number of holders, number of waiters,
 --    up to 200 holders as [value, remaining seconds, whether it is a reader],
 --    up to 200 waiters as [owner token, seconds waited, seconds until it expires],
---    IDs of the server processes whose transactions still guard an expired lease]
+--    IDs of the server processes with an open transaction that called guard() on an expired lease]
 CREATE OR REPLACE FUNCTION aiodlock_v1_inspect(_name text, _tells_queue bool)
 RETURNS json LANGUAGE plpgsql AS $$
 BEGIN
@@ -241,17 +241,18 @@ BEGIN
             FROM holder ORDER BY ends LIMIT 200),
       ARRAY(SELECT json_build_array(token, -aiodlock_v1_left_s(came), aiodlock_v1_left_s(ends))
             FROM waiter WHERE _tells_queue ORDER BY place LIMIT 200),
-      -- Reading pg_locks is expensive, so it is only done if _tells_queue is true, as it is for the
-      -- CLI.
+      -- Reading pg_locks is expensive, so only do it if the caller asked for details by setting
+      -- _tells_queue.
       ARRAY(SELECT DISTINCT pid FROM aiodlock_v1_guards() WHERE _tells_queue AND id IN (
               SELECT aiodlock_v1_guard_id(name, seat) FROM aiodlock_lease
               WHERE name = _name AND ends <= clock_timestamp())
             ORDER BY pid)));
 END $$;
 
--- List the locks whose names start with the prefix _begin and that are held, are guarded or have
--- waiters. Return ["seen", null, null, names]. The prefix is matched with a range comparison, which
--- works because stored names contain only ASCII characters.
+-- List the locks that are in use and whose names start with _begin. A lock is in use if it has a
+-- holder, a waiter, or an open transaction that called guard(). Return ["seen", null, null, names].
+-- The prefix is matched with a range comparison, which works because stored names contain only
+-- ASCII characters.
 CREATE OR REPLACE FUNCTION aiodlock_v1_names(_begin text) RETURNS json LANGUAGE plpgsql AS $$
 BEGIN
   RETURN json_build_array('seen', NULL, NULL, ARRAY(

@@ -1,5 +1,5 @@
--- Operations on one lock. The caller must lock the main row of the lock in aiodlock_lease, and pass
--- that row as _row. Every operation is safe to retry.
+-- Operations on one lock. The parameter _row is the lock's main row in aiodlock_lease. The caller
+-- must hold a row lock on it. Every operation is safe to retry.
 --
 -- Each operation returns a JSON array with a status, a value, the notifications that were sent, and
 -- any further details. Trailing items may be omitted. The status "ours" means that the caller owns
@@ -16,12 +16,13 @@
 --   ["refused", ...]       The lock is not available. The remaining items are the value of the
 --                          lease that expires first, the notifications sent, the seconds left on
 --                          that lease, the caller's queue position, the number of waiters, the
---                          last fencing token, and whether that lease has expired but is still
---                          guarded by a transaction.
+--                          last fencing token, and whether that lease has expired but still
+--                          blocks the lock because of Lease.guard().
 --   ["kept"]               The result of a `once` call is cached.
 --   ["taken"]              The name is in use as another type of lock.
 --   ["late", lock value]   The ticket is no longer valid.
---   ["guarded"]            The ticket is valid, but a transaction still guards the old lease.
+--   ["guarded"]            The ticket is valid, but the previous holder called guard() in a
+--                          transaction that is still open.
 --   ["given up"]           The request was delayed, and the client has since sent a release.
 CREATE OR REPLACE FUNCTION aiodlock_v1_acquire(
   _row aiodlock_lease, _token text, _seat text, _ttl_ms int8, _alive_ms int8, _wish text
@@ -89,8 +90,8 @@ BEGIN
       UPDATE aiodlock_lease SET waiters = waiters + 1 WHERE name = _row.name AND seat = '';
     END IF;
   END IF;
-  -- The main row has no active lease. Either the lock is free, or it is a shared lock, whose leases
-  -- are stored in other rows.
+  -- The main row has no active lease. Either the lock is free, or it is a read-write lock or
+  -- semaphore, whose leases are stored in other rows.
   IF _row.ends <= clock_timestamp() THEN
     IF (aiodlock_v1_head(_row.name)).token <> _token THEN
       _notified := aiodlock_v1_let_in(_row.name);
@@ -115,13 +116,13 @@ BEGIN
   SELECT * INTO _row FROM aiodlock_lease WHERE name = _row.name AND seat = '';
   RETURN json_build_array(
     'refused', _first_to_expire.value, _notified,
-    -- If the lease has expired but still blocks the lock, a transaction is guarding it. No
-    -- notification is sent when that transaction ends, so report a remaining time of 50 ms to make
-    -- the first waiter poll frequently.
+    -- An expired lease still blocks the lock if its holder called guard() in a transaction that is
+    -- still open. No notification is sent when that transaction ends, so report a remaining time of
+    -- 50 ms to make the first waiter poll frequently.
     CASE WHEN _first_to_expire.ends > clock_timestamp()
       THEN aiodlock_v1_left_s(_first_to_expire.ends) ELSE 0.05 END,
     -- The queue position is -1 if the caller is not queued, 0 for the first waiter, and 1 for all
-    -- other waiters. They do not need exact positions, which are slow to count in a long queue.
+    -- other waiters. Exact positions are not needed, and would be slow to compute for a long queue.
     CASE WHEN _alive_ms = 0 THEN -1 WHEN _head = _token THEN 0 ELSE 1 END,
     _row.waiters, _row.fence, _first_to_expire.ends <= now());
 END $$;
@@ -183,7 +184,8 @@ BEGIN
   RETURN json_build_array('not ours', aiodlock_v1_holder(_row));
 END $$;
 
--- Replace a lease with a ticket that another process can adopt within _within_ms.
+-- Implement Lease.hand_over(). Replace the lease with a ticket, which another process can use to
+-- take over the lock within _within_ms milliseconds.
 -- Return ["ours"] or ["not ours", lock value].
 CREATE OR REPLACE FUNCTION aiodlock_v1_hand_over(
   _row aiodlock_lease, _value text, _within_ms int8, _ticket text

@@ -4,8 +4,8 @@
 --   FOR NO KEY UPDATE  Taken first by every operation, to serialize the operations on one lock.
 --   FOR KEY SHARE      Taken by Lease.guard() in the user's transaction. It conflicts only with
 --                      FOR UPDATE, so it blocks new grants but not other operations.
---   FOR UPDATE         Taken to grant the lock. SKIP LOCKED makes the grant fail immediately if a
---                      transaction is guarding the previous lease.
+--   FOR UPDATE         Taken to grant the lock. SKIP LOCKED makes the grant fail immediately if the
+--                      previous holder called guard() in a transaction that is still open.
 --
 -- Expiry checks use clock_timestamp(). now() returns the start time of the transaction, which is
 -- out of date after waiting for a row lock.
@@ -31,8 +31,8 @@ CREATE OR REPLACE FUNCTION aiodlock_v1_tomorrow() RETURNS timestamptz LANGUAGE s
 $$;
 
 -- Grant the lock to _token if the lock is free, or if its current value is the hand-over ticket
--- _ticket. The grant fails while a transaction guards the previous lease. Return the new lease
--- value, or NULL if the lock was not granted.
+-- _ticket. The lock is not granted if the previous holder called guard() in a transaction that is
+-- still open. Return the new lease value, or NULL if the lock was not granted.
 --
 -- A fencing token is never less than the current time in microseconds. Fencing tokens therefore
 -- keep increasing even if the lock's row is deleted and created again.
@@ -57,8 +57,8 @@ BEGIN
   RETURN _token || '/' || _fence;
 END $$;
 
--- Remove expired holders, and return whether the lock is unused, meaning that it has no holders, no
--- waiters and no guarding transactions. An unused lock has only its main row left.
+-- Remove expired holders, and return whether the lock is unused. A lock is unused if it has no
+-- holders, no waiters, and no open transaction that called guard(). Only its main row then remains.
 CREATE OR REPLACE FUNCTION aiodlock_v1_clear(_name text) RETURNS bool LANGUAGE plpgsql AS $$
 BEGIN
   PERFORM aiodlock_v1_sweep(_name);
@@ -123,8 +123,8 @@ BEGIN
       aiodlock_v1_grant(_name, _head.token, least(_head.ends, aiodlock_v1_after(6000))) END;
     IF _value IS NULL THEN
       EXIT WHEN NOT (_admitted_count = 50 OR _admitted_count = 0 AND _wakes);
-      -- Tell the first remaining waiter to poll. If more waiters can have the lock, that poll hands
-      -- it off to them.
+      -- Tell the first remaining waiter to poll. If the lock has room for more holders, that poll
+      -- continues the hand-off.
       RETURN _notified || aiodlock_v1_tell(_head.token || '/0');
     END IF;
     PERFORM aiodlock_v1_leave(_name, _head.token);

@@ -13,8 +13,8 @@ CREATE OR REPLACE FUNCTION aiodlock_v1_kind(_token text) RETURNS text LANGUAGE s
   SELECT replace(left(aiodlock_v1_tail(_token), 1), 'w', 'r')
 $$;
 
--- Delete the rows of shared holders whose leases have expired. A row that a transaction is guarding
--- is not deleted, and still counts as a holder.
+-- Delete the expired holders of a read-write lock or semaphore. A holder that called guard() keeps
+-- its row, and still counts as a holder, until its transaction ends.
 CREATE OR REPLACE FUNCTION aiodlock_v1_sweep(_name text) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   DELETE FROM aiodlock_lease WHERE ctid = ANY (ARRAY(
@@ -22,9 +22,10 @@ BEGIN
     FOR UPDATE SKIP LOCKED));
 END $$;
 
--- Add a holder to a read-write lock or semaphore. Each holder has a limit on the total number of
--- holders, and both the new holder's limit and all current holders' limits must allow one more.
--- Return the new lease value, or NULL if the holder was not added.
+-- Add a holder to a read-write lock or semaphore. Every holder specifies the maximum number of
+-- concurrent holders, which is 1 for a writer, unlimited for a reader, and the number of permits
+-- for a semaphore. The lowest maximum applies, including that of the new holder. Return the new
+-- lease value, or NULL if the holder was not added.
 CREATE OR REPLACE FUNCTION aiodlock_v1_seat(_name text, _token text, _ends timestamptz)
 RETURNS text LANGUAGE plpgsql AS $$
 DECLARE

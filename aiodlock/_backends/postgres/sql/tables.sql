@@ -13,7 +13,8 @@ CREATE TABLE IF NOT EXISTS aiodlock_lease (
   value text NOT NULL DEFAULT '',  -- "<owner token>/<fencing token>"
   ends timestamptz NOT NULL DEFAULT 'epoch',  -- The lease expires at this time.
   -- The next column is used only in the rows of read-write lock and semaphore holders.
-  -- The most holders that this holder allows, including itself. NULL (no limit) for a reader.
+  -- It is the maximum number of concurrent holders, which is 1 for a writer, NULL (unlimited) for a
+  -- reader, and the number of permits for a semaphore.
   most int,
   -- The remaining columns are used only in the main row.
   kind text NOT NULL DEFAULT '',  -- Lock type. See aiodlock_v1_kind.
@@ -38,7 +39,7 @@ CREATE TABLE IF NOT EXISTS aiodlock_waiter (
 -- lock name. A tombstone is keyed by owner token, and records that the owner has already sent a
 -- release. It makes the server reject any delayed acquire request from that owner.
 CREATE TABLE IF NOT EXISTS aiodlock_note (
-  -- The lock name of a result, or the owner token of a tombstone.
+  -- For a cached result, this is the lock name. For a tombstone, it is the owner token.
   about text COLLATE "C" PRIMARY KEY,
   result text,
   ends timestamptz NOT NULL
