@@ -463,9 +463,8 @@ class LockClient:
                 no limit.
 
         Raises:
-            NotAllowedError: The server denied access at startup. If access is denied after an
-                earlier request has succeeded, the error is logged and the request is retried
-                instead.
+            NotAllowedError: The server denied access at startup. Once a request has succeeded,
+                later denials are logged and retried instead of raised.
             WrongLockTypeError: The key holds other data or a different type of lock.
             RuntimeError: The client is closed, or bound to a different event loop.
             TypeError, ValueError: An argument is invalid. This is raised as soon as you call `run`,
@@ -497,10 +496,11 @@ class LockClient:
     ) -> Partitioner:
         """Create a partitioner, which divides items evenly among the instances of a service.
 
-        An instance is a member of the group while it is inside `async with partitioner`. Each item
-        is protected by the lock `<name>:<item>`, and moves to another member only after its `serve`
-        call or its lease has ended. During a server outage, members keep waiting instead of
-        failing. To use `Partitioner.owner` without joining, omit `names` and `serve`.
+        The instances that use the same `name` form a group. An instance is a member of the group
+        while it is inside `async with partitioner`. Each item is protected by the lock
+        `<name>:<item>`, and moves to another member only after its `serve` call or its lease has
+        ended. During a server outage, members keep waiting instead of failing. To use
+        `Partitioner.owner` without joining, omit `names` and `serve`.
 
         This method does not contact the server. Each member sends two requests per second and
         extends its leases. While a member has fewer items than its fair share, it also polls for
@@ -535,7 +535,7 @@ class LockClient:
             TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: The backend is etcd or ZooKeeper.
         """
-        # A partition group counts its members by having each one hold a read lock.
+        # Each instance in a partition group holds a read lock, which lets the group count them.
         self._factory.check_feature_supported(Feature.READ_WRITE, "partition()")
         group = PartitionGroup(
             self._get_or_create_runtime,
@@ -692,11 +692,12 @@ class LockClient:
 
         Raises:
             UnsupportedFeatureError: The backend is Redlock, etcd or ZooKeeper.
-            TypeError, ValueError: Raised in the same cases as for `locked`. Also raised if you use
-                the default JSON serialization and it cannot restore the function's declared return
-                type. The decorated function raises these errors if its result cannot be serialized,
-                or if a template field is None, empty, or a secret that prints as asterisks. Write
-                `{field!r}` to allow None and empty values.
+            TypeError, ValueError: The function is not async, the template or an option is invalid,
+                or the default JSON serialization cannot restore the function's declared return
+                type. The decorated function also raises these errors if its result cannot be
+                serialized, or if a template field's value is unsuitable for a lock name: a set, a
+                value that contains a memory address, a secret that prints as asterisks, None, or an
+                empty value. Write `{field!r}` to allow None and empty values.
         """
         self._factory.check_feature_supported(Feature.ONCE, "once()")
         keep = validate_seconds("keep", keep, minimum=0.1, maximum=clock.MAX_TTL_S)
@@ -774,7 +775,7 @@ class LockClient:
     def _resolve_name_and_options(
         self, name: str, options: CommonLockOptions
     ) -> tuple[str, ResolvedOptions]:
-        """Validate and return the name and options for a shared lock or for `once`."""
+        """Validate and return the arguments of `reader`, `writer`, `semaphore` or `once`."""
         unknown = options.keys() - CommonLockOptions.__annotations__.keys()
         if unknown:
             raise TypeError(f"Got an unexpected keyword argument {min(unknown)!r}")

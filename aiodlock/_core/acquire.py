@@ -46,15 +46,15 @@ _log = logging.getLogger("aiodlock")
 
 # Timeout of the final attempt, which is sent when `wait_timeout` has already elapsed.
 LAST_ATTEMPT_TIMEOUT_S: Final = 0.1
-# A waiter that has no timeout gives up once the server has been unavailable for this long. A
-# warning is also logged when a waiter has waited for a lock for this long.
+# How long a server outage can last before a wait without a timeout gives up. This is also the
+# threshold for logging a warning about a long wait.
 MAX_OUTAGE_S: Final = 30.0
 # A server outage is logged once it has lasted for `OUTAGE_LOG_DELAY_S`. Each client logs at most
 # one outage per `_OUTAGE_LOG_INTERVAL_S`, however many waiters it has.
 OUTAGE_LOG_DELAY_S: Final = 5.0
 _OUTAGE_LOG_INTERVAL_S: Final = 60.0
-# An instance that is waiting to run a `LockClient.run` job polls at least this often, because the
-# server sends no notification when the cooldown between two runs ends.
+# The maximum poll interval while waiting to run a `LockClient.run` job. Frequent polling is needed
+# because the server sends no notification when the next run becomes due.
 _STANDBY_POLL_INTERVAL_S: Final = 0.9
 # The server reports TTLs in whole milliseconds, so a key can last slightly longer than reported.
 _EXPIRY_SLACK_S: Final = 0.002
@@ -141,7 +141,7 @@ class AcquireLoop:
         self._started_at = self._last_response_at = clock.now()
         if wait_timeout is None:
             self._deadline = math.inf
-        else:  # With wait_timeout=0, allow up to request_timeout for retrying a lost request.
+        else:  # With wait_timeout=0, a request that gets no response is retried until this time.
             self._deadline = self._started_at + (wait_timeout or options.request_timeout)
 
     @property
@@ -171,8 +171,8 @@ class AcquireLoop:
                 response = error
             if granted := self._handle_result(response, sent_at):
                 return granted
-            # A waiter without a timeout makes its "last" attempt after a long outage. If the server
-            # responds to that attempt, the outage is over, so keep waiting.
+            # A wait without a timeout gives up only after a long outage. If the server responded to
+            # the last attempt, the outage is over, so keep waiting.
             if is_last_attempt and (self._deadline < math.inf or self._is_timed_out()):
                 raise self._make_timeout_or_outage_error()
             # With wait_timeout=0, retry only if the request was sent but got no response, and the
@@ -205,7 +205,7 @@ class AcquireLoop:
     def _handle_result(
         self, response: Granted | Refused | TransientError, sent_at: float
     ) -> Granted | None:
-        """Record an attempt's result. Return it if it is a grant that has not yet expired."""
+        """Record the response to an attempt. Return it only if it granted a still-valid lease."""
         if isinstance(response, Granted):
             if response.deadline > clock.now():
                 return response
@@ -278,10 +278,10 @@ class AcquireLoop:
 
     @property
     def _is_refusal_stale(self) -> bool:
-        """Whether the server's last "lock is held" response is too old to report.
+        """Whether the last "lock is held" response is too old to justify a `LockTimeout`.
 
-        If it is too old, the caller gets `ServerUnreachable` instead of `LockTimeout`. This is
-        always true for a wait without a timeout, because such a wait fails only during an outage.
+        If so, the caller gets `ServerUnreachable` instead. A wait without a timeout can fail only
+        because of an outage, so for such a wait this property is always true.
         """
         max_age_s = self._options.request_timeout + clock.compute_poll_interval(
             self._timings.waiter_ttl_s
@@ -314,7 +314,7 @@ class AcquireLoop:
 
 
 class QueuedAcquireLoop(AcquireLoop):
-    """Waits in the server's queue, polling when notified and also at regular intervals."""
+    """An acquire loop that joins the server's queue, and polls periodically and when notified."""
 
     _backend: SupportsQueue
     _backoff_count = 0
@@ -364,9 +364,8 @@ class QueuedAcquireLoop(AcquireLoop):
             delay = clock.apply_jitter(max_delay, random.random())
         refused = self._last_refusal
         # The server sends no notification when a lease expires, so the first waiter in the queue
-        # polls at the expiry time. Instances that are waiting to run a `LockClient.run` job do the
-        # same even if they are not first, because any poll makes the server notify the first
-        # waiter.
+        # polls at the expiry time. Waiters for a `LockClient.run` job also poll then, whatever
+        # their position, because a poll by any waiter makes the server notify the first one.
         if refused and refused.ttl_left is not None and (refused.queue_position == 0 or is_standby):
             delay = min(delay, refused.ttl_left + _EXPIRY_SLACK_S)
         return delay
@@ -453,7 +452,7 @@ def log_long_wait(name: str, refused: Refused, waited_s: float) -> bool:
 
 
 def _format_holder_for_message(holder: str) -> str:
-    """Format `holder` for a message. Point out if it is a parent `aiodlock run` process."""
+    """Return `holder`, with a note if it is the `aiodlock run` parent of this process."""
     is_parent_process = holder in os.environ.get("AIODLOCK_HOLDERS", "").split()
     return f"the parent `aiodlock run` process {holder}" if is_parent_process else holder
 

@@ -49,13 +49,13 @@ class Acquisition(Generic[StateT]):
         is_shared: Whether the lock can have several holders at once.
         is_downgraded: Whether this was a write lock that has been downgraded to a read lock.
         release_pending: Whether the release timed out and is being retried in the background.
-        handed_over: Set when `Lease.hand_over` is attempted, to an acquisition that has the
-            ticket's owner token. If the hand-over fails, the server may still have stored the
-            ticket, so a release must remove the ticket too.
+        handed_over: The acquisition that represents the ticket, once `Lease.hand_over` has been
+            called. The server may have stored the ticket even if that call failed, so a release
+            must remove the ticket too.
         was_sent: Whether an acquire request was sent. With Redlock, it must have been sent to a
             majority of the nodes.
-        needs_release: Whether a release is needed, because a request may have created a lease or a
-            queue entry on the server, or may still do so.
+        needs_release: Whether the server may have a lease or queue entry to clean up. This includes
+            one that a request still in flight could create.
         backend_state: Private data of the backend. None until the first request.
     """
 
@@ -87,7 +87,7 @@ class LeaseRef(Protocol[StateT]):
 
 
 class TicketAcquisition(Acquisition[StateT]):
-    """An acquisition by `LockClient.adopt`, which takes over a lock using a `ticket`."""
+    """An acquisition that takes over a lock with a ticket from `Lease.hand_over`."""
 
     def __init__(self, name: str, token: str, ticket: Ticket) -> None:
         super().__init__(name, token)
@@ -95,7 +95,7 @@ class TicketAcquisition(Acquisition[StateT]):
 
 
 class OnceAcquisition(Acquisition[StateT]):
-    """An acquisition by `once()`, which raises `CachedResultFound` if a result is cached."""
+    """An acquisition for `LockClient.once`. Raises `CachedResultFound` if a result is cached."""
 
 
 class Granted(NamedTuple):
@@ -127,7 +127,7 @@ class Refused(NamedTuple):
     queue_position: int
     waiters: int
     is_guarded: bool = False
-    """True if the lease has ended, but a `guard()` transaction is still blocking the lock."""
+    """True if the lease has ended, but a transaction that called `Lease.guard` is still open."""
 
 
 class NotOwned(NamedTuple):
@@ -137,9 +137,9 @@ class NotOwned(NamedTuple):
 
 
 class OnceResult(NamedTuple):
-    """The serialized result of a `once()` call, and how long to cache it.
+    """The serialized result of a `LockClient.once` function, and how long to cache it.
 
-    `text` is different for every call, even if two calls return the same result.
+    `text` is unique to each call, even if two calls return equal values.
     """
 
     text: str
@@ -230,8 +230,8 @@ class LockSnapshot(NamedTuple):
         foreign_type: The data type of the lock's key, if the key contains something other than a
             lock.
         votes: The snapshot or error from each Redlock node, keyed by address.
-        undecided: An error, set if it is unknown whether the lock is held because the answer
-            depends on Redlock nodes that did not respond.
+        undecided: The error to report if too few Redlock nodes responded to tell whether the lock
+            is held. Otherwise None.
     """
 
     holders: tuple[HolderRecord, ...] = ()
@@ -243,10 +243,10 @@ class LockSnapshot(NamedTuple):
     votes: Mapping[str, LockSnapshot | Exception] = MappingProxyType({})
     undecided: NoMajorityError | None = None
     guard_pids: tuple[int, ...] = ()
-    """The IDs of PostgreSQL processes whose guarded transactions still block the lock.
+    """The IDs of the PostgreSQL processes whose open transactions prevent acquiring the lock.
 
-    These transactions called `guard()` on a lease that has since ended. The field is filled in only
-    when the waiters are requested.
+    A transaction that called `Lease.guard` blocks the next holder until it commits or rolls back,
+    even after the lease has ended. This field is filled in only if `include_waiters` is true.
     """
 
 
@@ -262,7 +262,7 @@ class TransientError(Exception):
     """A request failed, but a retry may succeed. `__cause__` is the underlying error, if any."""
 
     def to_public_error(self, message: str, *, name: str) -> ServerUnreachable:
-        """Convert to the error that the user sees when no more retries will be made."""
+        """Return the public exception to raise after the last retry has failed."""
         error = ServerUnreachable(f"{message}: {self}", name=name)
         error.__cause__ = self.original_error
         return error
@@ -322,8 +322,8 @@ class DiagnosticResult(NamedTuple):
     """The result of one diagnostic check.
 
     Attributes:
-        id: If the check found a problem, the ID of the entry in the backend's `diagnostics.toml`
-            that explains it. If the check passed, the name of the check.
+        id: The name of the check if it passed. Otherwise, the ID of the problem's entry in the
+            backend's `diagnostics.toml`.
         text: A description of what the check found.
         address: The address of the node that was checked. An empty string means that the result
             applies to all Redlock nodes together. None means the backend's own address.
@@ -350,7 +350,7 @@ class Diagnosis(NamedTuple):
 
     @classmethod
     def from_results(cls, results: Iterable[tuple[str, str]]) -> Diagnosis:
-        """Build a diagnosis from `(id, text)` pairs that are not specific to any one node."""
+        """Build a diagnosis from `(id, text)` pairs that apply to the backend as a whole."""
         return cls([DiagnosticResult(finding_id, text) for finding_id, text in results])
 
 
@@ -417,7 +417,7 @@ class Backend(ABC, Generic[StateT]):
     async def force_release(
         self, name: str, token: str, *, is_shared: bool, timeout: float
     ) -> Released:
-        """Remove a holder or waiter of any client, without notifying that client.
+        """Forcibly remove a holder or waiter, without notifying the client that it belongs to.
 
         `token` is the owner token to remove. To remove a cooldown or a lock that another library
         created, pass the whole stored value as `token`. A failed request is not retried after this
@@ -469,11 +469,11 @@ class SupportsQueue(Backend[StateT]):
 
     @abstractmethod
     def add_waiter(self, token: str, waiter: Waiter) -> None:
-        """Wake `waiter` whenever there is a notification for `token`."""
+        """Wake `waiter` whenever a notification arrives for the owner token `token`."""
 
     @abstractmethod
     def subscribe(self, token: str) -> None:
-        """Subscribe to notifications from other clients until the waiter `token` is removed."""
+        """Stay subscribed to notifications until `remove_waiter` is called for this owner token."""
 
 
 class SupportsDowngrade(Backend[StateT]):
@@ -513,7 +513,7 @@ class SupportsTransactionGuard(Backend[StateT]):
     async def guard_transaction(
         self, lease: LeaseRef[StateT], connection: object, *, timeout: float
     ) -> NotOwned | None:
-        """Keep others from acquiring the lock until the transaction on `connection` ends.
+        """Prevent other clients from acquiring the lock until `connection`'s transaction ends.
 
         Returns `NotOwned` if the lease is no longer held.
         """
@@ -561,14 +561,14 @@ class BackendFactory(ABC):
     def create_backend(self, *, prefix: str, client_id: str, request_timeout: float) -> Backend:
         """Create a backend for the running event loop. It connects on its first request."""
 
-    # A subclass needs to override the following methods only if it stores more than an address.
+    # The following methods are optional. By default, they do nothing.
 
     async def detect_cluster(self, *, timeout: float) -> BackendFactory | None:
         """If the configured server is a cluster node, return a factory for the whole cluster."""
         return None
 
     def recreate_resources(self) -> None:  # noqa: B027
-        """Replace the factory's resources, because the event loop that they used has closed."""
+        """Recreate any resources that are tied to a closed event loop or to the parent process."""
 
     def after_fork(self) -> object:  # noqa: B027
         """Return the resources that this forked process inherited from its parent.

@@ -18,10 +18,10 @@ MAX_WAITER_TTL_S: Final = 6.0
 _DRIFT_FACTOR: Final = 0.01
 _DRIFT_MARGIN_S: Final = 0.002
 
-# The watchdog divides time into 5 ms intervals, called ticks. Leases that need extending in the
-# same tick share one timer and one request. Long delays are rounded down more coarsely, to a
-# multiple of at least four ticks. The rounding grows with the delay, so that leases with the same
-# delay are spread over no more than about 2000 different ticks.
+# The watchdog schedules extensions in ticks of 5 ms. Leases that are due in the same tick share one
+# timer and one request. For long delays, the due time is rounded down to a multiple of four or more
+# ticks. Longer delays use larger multiples, so that leases with the same TTL need at most about
+# 2000 separate timers.
 TIMER_TICK_S: Final = 0.005
 _LONG_DELAY_S: Final = 0.2
 _LONG_DELAY_TICK_MULTIPLE: Final = 4
@@ -52,9 +52,8 @@ def compute_deadline(sent_at: float, ttl_ms: int) -> float:
     small margin is also subtracted, because the two clocks may run at different rates and Redis
     measures time in whole milliseconds.
 
-    Always pass the TTL that was requested, even if the server reports a longer one. A longer TTL
-    means that the server's clock was set back, and the extra time disappears as soon as that clock
-    is corrected.
+    `ttl_ms` must be the requested TTL, not the TTL that the server reports. The reported TTL can be
+    too long if the server's clock was set back, and it shrinks again when that clock is corrected.
     """
     ttl_s = ttl_ms / 1000
     return sent_at + ttl_s - ttl_s * _DRIFT_FACTOR - _DRIFT_MARGIN_S
@@ -105,10 +104,10 @@ def apply_jitter(delay_s: float, random_value: float) -> float:
 
 
 def compute_due_tick(now_s: float, delay_s: float) -> int:
-    """Return the time `now_s + delay_s`, rounded down and expressed in units of `TIMER_TICK_S`.
+    """Return the time `now_s + delay_s`, rounded down to a whole number of timer ticks.
 
-    Leases for which this returns the same number can be extended in one request. The rounding is
-    kept small, because extending too many leases at once would block the event loop.
+    Leases that are due in the same tick can be extended in one request. Ticks are short, because
+    extending too many leases at once would block the event loop.
     """
     tick = int((now_s + delay_s) / TIMER_TICK_S)
     if delay_s <= _LONG_DELAY_S:

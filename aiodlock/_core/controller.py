@@ -93,14 +93,14 @@ class LeaseController:
     has_waited = False
     """Whether acquiring the lease took more than one attempt."""
     is_release_confirmed = False
-    """Whether the server confirmed the release, and so also stored the cooldown, if any."""
+    """Whether the server confirmed the release. If so, any requested cooldown is in effect."""
     due_tick: int | None = None
     """When the next extension is due, in units of `clock.TIMER_TICK_S`. None if not scheduled."""
     reentrant_lease_ref: weakref.ref[object] | None = None
     """A weak reference to the `Lease`, set only if it is reentrant."""
     scopes: tuple[LeaseScope, ...] = ()
     """The active `async with` blocks, innermost last."""
-    # Set when a release starts, even if the lease was already lost and its state remains "lost".
+    # Whether a release has started. `state` cannot show this, because a lost lease stays "lost".
     _release_started = False
     _scopes_exited: asyncio.Event | None = None
     _ended: asyncio.Event | None = None
@@ -142,7 +142,7 @@ class LeaseController:
 
     @property
     def access(self) -> Access | None:
-        """The access mode of a shared lock, or None for an exclusive lock."""
+        """The access mode of a read lock, write lock or semaphore. None for an ordinary lock."""
         return "reading" if self.acquisition.is_downgraded else tokens.parse_access_mode(self.token)
 
     @property
@@ -310,9 +310,9 @@ class LeaseController:
         backend = self._context.backend
         assert isinstance(backend, SupportsTransactionGuard)
         self.check_event_loop()
-        # If the lease turns out to be lost, this method raises an exception. When the caller is the
-        # task that holds the lease, do not also cancel that task, because the cancellation would
-        # interrupt the rollback of its transaction.
+        # A lost lease normally cancels the task that holds it. Skip that if the holder is the
+        # current task: it gets an exception from this method, and a cancellation would interrupt
+        # its rollback.
         cancel_scopes = self.task is not get_current_task_or_none()
         if self.expire_if_overdue(cancel_scopes=cancel_scopes):
             with translate_errors(f"Failed to guard the lease on {self.name!r}", name=self.name):
@@ -358,7 +358,7 @@ class LeaseController:
         return self._machine.reason
 
     def mark_released(self) -> None:
-        """Treat the lease as released and never extend it again, whatever the server replies."""
+        """Mark the lease as released locally, so that it is never extended again."""
         self._release_started = True
         if self._machine.mark_released():
             self._notify_lease_ended()
@@ -381,11 +381,12 @@ class LeaseController:
                 raise
 
     async def hand_over(self, ticket: str, ttl_ms: int) -> None:
-        """Replace the lease with a ticket. If this fails, the caller must still release the lease.
+        """Replace the lease with a hand-over ticket. On failure, the caller must release the lease.
 
         Raises:
-            UnsupportedFeatureError: The backend has no tickets. The lease is unchanged.
-            LeaseLostError, ServerUnreachable, NotAllowedError: The ticket may have been stored.
+            UnsupportedFeatureError: The backend does not support hand-over. The lease is unchanged.
+            LeaseLostError, ServerUnreachable, NotAllowedError: The request failed, but the server
+                may still have stored the ticket.
         """
         self._context.factory.check_feature_supported(Feature.HAND_OVER, "hand_over()")
         backend, timeout = self._context.backend, self.options.request_timeout
@@ -400,7 +401,8 @@ class LeaseController:
         """Cache a result and end the lease. If this fails, the caller must still release the lease.
 
         Raises:
-            LeaseLostError, ServerUnreachable, NotAllowedError: The result may have been stored.
+            LeaseLostError, ServerUnreachable, NotAllowedError: The request failed, but the server
+                may still have stored the result.
         """
         self._unstored_result = result
         await self._end_lease_with_request(self._store_result_on_server(result))
@@ -413,7 +415,7 @@ class LeaseController:
         return not_owned
 
     async def _end_lease_with_request(self, request: Awaitable[NotOwned | None]) -> None:
-        """End the lease by sending `request` instead of a normal release request."""
+        """End the lease with `request`, which hands the lock over or stores a `once()` result."""
         self.mark_released()
         self._context.stop_extending(self)
         with translate_errors(f"Failed to end the lease on {self.name!r}", name=self.name):
@@ -433,9 +435,7 @@ class LeaseController:
             released = await self._release()
         except (TransientError, LockError) as error:
             return error
-        if _was_lost_before_release(
-            released
-        ):  # The lease had already been lost without being detected.
+        if _was_lost_before_release(released):
             self._machine.on_release_rejected(released.value)
         return None
 
@@ -450,7 +450,8 @@ class LeaseController:
             self.expire_if_overdue(cancel_scopes=False)
             self.background.start(self._release(), "releasing", self.name)
 
-        # This is also true in a forked child process, which must not use its parent's event loop.
+        # A lease inherited through a fork is marked as finished, so this check also keeps a child
+        # process from using its parent's event loop.
         if self.is_finished:
             return
         if self.loop.is_running():
@@ -528,7 +529,7 @@ class LeaseController:
         return LeaseLostError(name=self.name, fencing_token=self.fencing_token, reason=reason)
 
     def add_loss_note(self, error: BaseException) -> None:
-        """If the lease was lost, say so in a note on `error`, the exception being raised."""
+        """If the lease was lost, add a note about the loss to `error`."""
         if self._machine.reason is not None and not isinstance(error, LeaseLostError):
             error.add_note(f"aiodlock: {self.make_lost_error()}")
 
@@ -570,8 +571,8 @@ class LeaseController:
     async def _release(self, *, has_caller: bool = True) -> Released:
         """Release the lease. If the request is cancelled or fails, retry it in the background.
 
-        After a cancellation, this method calls itself in a background task with `has_caller=False`.
-        That call emits no event, and does not call itself again if it is cancelled too.
+        `has_caller` is false for the background retry that follows a cancellation. That retry emits
+        no event, and is not repeated if it is cancelled too.
         """
         self.mark_released()
         watchdog_task = self._context.stop_extending(self)

@@ -19,8 +19,8 @@ class LostReason(enum.StrEnum):
         MAX_HOLD: The lease reached its `max_hold` limit.
         CLOSED: The client was closed, or this process inherited the lease through a fork.
         ADOPTED: The ticket passed to `adopt()` was already adopted.
-        TOO_LITTLE_TIME: The lease is still held, but it has fewer than the `min_left` seconds
-            remaining that were requested in `check()`.
+        TOO_LITTLE_TIME: The lease is still held, but its remaining time is less than the `min_left`
+            passed to `check()`.
     """
 
     EXPIRED = "expired"

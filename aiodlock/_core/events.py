@@ -76,7 +76,7 @@ class LostEvent(LockEvent):
 
 @dataclass(frozen=True, slots=True)
 class JobFailedEvent(LockEvent):
-    """A run of a job failed while its lease was still held.
+    """A `LockClient.run` job failed while its lease was still held.
 
     Args:
         error: The exception that the job raised, or a `TimeoutError` if it exceeded `max_hold`.
@@ -255,7 +255,7 @@ class AcquisitionTracker:
         self._emit_final_event("lost", LostEvent(*self._build_event_args(), reason))
 
     def on_release_started(self) -> None:
-        """Record the time at which the release started, which is where `held_for` ends.
+        """Record when the release started. `held_for` is measured up to this time.
 
         The `released` event is emitted later, when the release request completes.
         """

@@ -236,8 +236,8 @@ class Lease:
             LeaseLostError: The lease has expired, or another client holds the lock.
             ServerUnreachable: The server did not respond in time. The lease is released.
             NotAllowedError: The server denied a required command.
-            RuntimeError: The lease was released, belongs to a different event loop, or is
-                reentrant or shared.
+            RuntimeError: The lease was released, belongs to a different event loop, or is from a
+                reentrant lock, a read-write lock or a semaphore.
             UnsupportedFeatureError: The backend is Redlock, etcd or ZooKeeper.
             TypeError, ValueError: `within` is invalid.
         """
@@ -295,9 +295,9 @@ class Lease:
         if controller.is_finished:
             return
         controller.on_garbage_collected()
-        # Do not warn if the lease is in an `async with` block. The block is being garbage-collected
-        # too, and will release the lock when it exits. Depending on the Python version, that can
-        # happen before or after this method runs.
+        # Do not warn if the lease is in an `async with` block. The block's coroutine is being
+        # garbage-collected too, and will release the lock when it is closed. Depending on the
+        # Python version, that can happen before or after this method runs.
         if controller.is_held and not controller.scopes:
             _warn(
                 f"The lease on {self.name!r} was garbage-collected while held. The lock stays "

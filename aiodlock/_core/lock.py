@@ -243,8 +243,9 @@ class Lock:
 
     async def _break_lease(self, current_value: str) -> bool:
         parsed = tokens.parse_lock_value(current_value)
-        # Every cooldown that a client stores has the same owner token. Identify a cooldown by its
-        # whole value instead, so that a delayed request cannot remove a newer cooldown.
+        # A lock in cooldown stores a placeholder owner token, which is the same for all of a
+        # client's cooldowns. Match on the whole value instead, so that a delayed request cannot
+        # remove a newer cooldown.
         token = (
             parsed.owner_token
             if parsed and not tokens.is_cooldown(current_value)
@@ -322,17 +323,17 @@ def pop_entry_for_exiting_block(
 ) -> _T:
     """Remove and return the entry for the `async with` block that is exiting with `error`.
 
-    `entries` has one entry per open block, and the newest entry of the current task is chosen. If
-    there is only one entry, it is chosen whichever task created it. This supports pytest, which may
-    tear down a fixture in a different task than the one that set it up.
+    `entries` has one entry per open block. Normally, the current task's newest entry is returned.
+    If there is only one entry, it is returned even if another task created it, because pytest may
+    set up and tear down a fixture in different tasks.
 
     `lock_name` is used only in the error message.
     """
     if len(entries) == 1:
         return entries.pop()
-    # If the garbage collector is closing an abandoned task's coroutine, the current task is an
-    # unrelated one that the collector interrupted. The weak reference to the abandoned task has
-    # already been cleared, so look for an entry whose task is None.
+    # The garbage collector may be the one exiting this block, on behalf of an abandoned task. In
+    # that case, `current_task()` is unrelated to the block. Look for an entry whose task is None
+    # instead, because weak references to the abandoned task have already been cleared.
     task = get_current_task_or_none() if can_await_during_exit(error) else None
     for index in range(len(entries) - 1, -1, -1):
         if get_task(entries[index]) is task:

@@ -82,7 +82,7 @@ DEFAULT_BACKOFF: Final = Backoff()
 
 
 class CommonLockOptions(TypedDict, total=False):
-    """The options of `LockClient.reader`, `writer` and `semaphore`."""
+    """The options common to `LockClient.lock`, `reader`, `writer`, `semaphore` and `once`."""
 
     ttl: float | None
     wait_timeout: float | Unset | None
@@ -110,8 +110,8 @@ class ResolvedOptions(NamedTuple):
     max_hold: float | None
     request_timeout: float
     hold_at_least: float | None = None
-    # True for the lock of a `LockClient.run` job. Its waiters keep waiting during server outages,
-    # and do not log a warning about a long wait.
+    # True if the lock is for a `LockClient.run` job. Such a lock is expected to have long waits, so
+    # its waiters log no warning about them and keep waiting during server outages.
     is_standby: bool = False
 
 

@@ -41,7 +41,7 @@ class LockPolicy:
         return Lease(controller)
 
     def reenter(self, controllers: Sequence[LeaseController]) -> Lease | None:
-        """Return the current task's existing lease to reenter it, or None to acquire a new one.
+        """Return the lease that the current task can reenter, or None if it must acquire the lock.
 
         Args:
             controllers: This client's leases on the lock.

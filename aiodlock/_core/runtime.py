@@ -108,10 +108,9 @@ class ClientRuntime:
     ) -> None:
         """Remove any queue entry or lease that a failed acquisition left on the server.
 
-        The cleanup normally runs in the background, and `close` waits for it. This method waits for
-        the cleanup itself in two cases. The first is when the caller was cancelled. The second is
-        when the caller tried to acquire a lock that it already holds, because the leftover queue
-        entry would block its next attempt.
+        The cleanup normally runs in the background. This method waits for it if the caller was
+        cancelled. It also waits after a self-deadlock error, because the leftover queue entry would
+        block the caller's next attempt.
         """
         acquisition = acquire_loop.acquisition
         if not acquisition.needs_release or get_running_loop_or_none() is not self.loop:
@@ -179,8 +178,8 @@ class ClientRuntime:
         for controller in controllers:
             if controller.is_finished:
                 continue
-            # Warn only about leases that are still in an `async with` block. Any other lease is
-            # here because its release failed, and that failure was already logged.
+            # Warn only about leases that are still in an `async with` block. The other remaining
+            # leases failed to be released, which has already been logged.
             if controller.scopes:
                 _log.warning(
                     "The client was closed, but lock %r stays held until its TTL expires",

@@ -34,9 +34,9 @@ _log = logging.getLogger("aiodlock")
 
 
 class _SharedCancellation:
-    """Counts the nested `async with` blocks that share one cancellation of their task.
+    """Counts a task's nested `async with` blocks that have lost their leases.
 
-    A task is cancelled only once, even if several of its blocks lose their leases.
+    The task is cancelled only once, so these blocks share a single cancellation.
     """
 
     def __init__(self) -> None:
@@ -61,10 +61,9 @@ class LeaseScope:
         # collector closes the task's coroutine. Python 3.15 and later do that only for weak
         # references that have a callback, so pass a callback that does nothing.
         self._task = weakref.ref(task, lambda _: None)
-        # Record how many cancellation requests the task has now, as `asyncio.timeout` does. A
-        # higher count on exit means that other code cancelled the task. If the task was already
-        # cancelled because another lease was lost, do not count that request: `_cancellations`
-        # tracks it.
+        # Record the task's cancellation count, as `asyncio.timeout` does. A higher count on exit
+        # means that other code cancelled the task. Exclude any cancellation caused by another lost
+        # lease, because `_cancellations` tracks those separately.
         self._initial_cancel_count = task.cancelling() - (task in _cancellations)
 
     @property
@@ -75,8 +74,8 @@ class LeaseScope:
     def cancel(self) -> None:
         """Cancel the task that runs the block, unless it was already cancelled for a lost lease.
 
-        Does nothing if the task has finished. Also does nothing if called from that task itself,
-        because the task has then already detected the loss.
+        Does nothing if the task has finished. Also does nothing if it is the current task, which
+        has already detected the loss.
         """
         task = self.task
         if (
@@ -101,7 +100,7 @@ class LeaseScope:
         *,
         is_outermost: bool = True,
     ) -> None:
-        """Exit the block, release its leases, and raise any exception that replaces `error`.
+        """Exit the block and release its leases. May raise a different exception than `error`.
 
         Args:
             controllers: The leases that the block holds.
@@ -199,8 +198,8 @@ class LeaseScope:
 def start_releases(controllers: Sequence[LeaseController]) -> list[asyncio.Task[Exception | None]]:
     """Release each lease in its own task, which continues if the caller is cancelled."""
     for controller in controllers:
-        # Mark the lease as released now, so that it does not appear to be held until the release
-        # task starts.
+        # Mark the lease as released now. Otherwise, it would still appear to be held until the
+        # release task starts.
         controller.mark_released()
     return [
         controller.background.start(controller.release_on_exit(), "releasing", controller.name)

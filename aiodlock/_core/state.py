@@ -19,7 +19,7 @@ LeaseState = Literal["held", "at_risk", "lost", "released"]
 class ExtendRequest(NamedTuple):
     """The TTL to request in an extension.
 
-    `is_last` is true if the TTL was shortened to fit `max_hold`, so no more extensions can follow.
+    `is_last` is true if this extension reaches the `max_hold` limit, which makes it the final one.
     """
 
     ttl_ms: int
@@ -32,7 +32,7 @@ class LeaseStateMachine:
     tracker: AcquisitionTracker | None = None
     """Emits an event for each state change, or None if events are disabled.
 
-    The `released` event is an exception: `LeaseController` triggers it after the release request.
+    Only the `released` event is emitted elsewhere, by `LeaseController` after the release request.
     """
     state: LeaseState = "held"
     reason: LostReason | None = None
@@ -42,7 +42,7 @@ class LeaseStateMachine:
     """Whether the lease has been extended as far as `max_hold` allows."""
     is_rejected = False
     """Whether the server reported that the lock is no longer owned by this lease."""
-    _extension_pending = False  # True from when an extension is sent until an extension succeeds.
+    _extension_pending = False  # Set when an extension is sent, and cleared when one succeeds.
 
     def __init__(self, deadline: float, auto_extend: bool, max_hold: float | None) -> None:
         self._max_hold_deadline = math.inf if max_hold is None else clock.now() + max_hold
@@ -101,7 +101,7 @@ class LeaseStateMachine:
         return True
 
     def on_release_rejected(self, current_value: str | None) -> None:
-        """Change the state from "released" to "lost", because the release found no lease.
+        """Change the state from "released" to "lost" if the server no longer had the lease.
 
         Does nothing if the deadline has passed. In that case, the lease may have been valid for the
         whole `async with` block, and expired only while the release request was on its way.

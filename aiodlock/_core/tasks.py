@@ -61,7 +61,7 @@ class BackgroundTasks:
     def start_long_running(
         self, coroutine: Coroutine[Any, Any, object], action: str, name: str
     ) -> None:
-        """Start a task that retries a request. It must check `is_draining` between attempts.
+        """Run a retry loop in a new task. The loop must check `is_draining` between attempts.
 
         The coroutine is discarded without running if `drain` was already called, or if there are
         already `_MAX_LONG_RUNNING_TASKS` such tasks.
@@ -91,7 +91,7 @@ class BackgroundTasks:
             await asyncio.wait(tasks)
 
     async def drain(self) -> None:
-        """Ask the long-running tasks to finish, and wait for all tasks."""
+        """Signal the long-running tasks to stop retrying, then wait for all tasks to finish."""
         self._draining.set()
         while self._tasks:
             await asyncio.wait(tuple(self._tasks))

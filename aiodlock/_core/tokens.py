@@ -45,8 +45,9 @@ Access = Literal["reading", "writing", "permit"]
 READ_SUFFIX: Final = "r"
 WRITE_SUFFIX: Final = "w"
 _ACCESS_BY_SUFFIX: Final[dict[str, Access]] = {"r": "reading", "w": "writing", "s": "permit"}
-# Added to the random number in an owner token to mark a partition member. The offset is larger than
-# any 64-bit number, but small enough that the sum still fits in 20 digits.
+# Clients that join a `LockClient.partition` group add this offset to the random number in their
+# owner token, which distinguishes them from ordinary readers. The offset is larger than any 64-bit
+# number, but small enough that the sum still fits in 20 digits.
 _MEMBER_NUMBER_OFFSET: Final = 5 * 10**19
 
 
@@ -107,7 +108,7 @@ def format_semaphore_suffix(permits: int) -> str:
 
 
 def mark_as_partition_member(number: int) -> int:
-    """Add an offset to an owner token's `number`, marking its owner as a partition member."""
+    """Offset an owner token's `number` to mark it as part of a `LockClient.partition` group."""
     return _MEMBER_NUMBER_OFFSET + number
 
 
@@ -123,29 +124,29 @@ def parse_holder(owner_token: str) -> str:
 
 
 def make_cooldown_token(owner_token: str) -> str:
-    """Return the token that replaces `owner_token` while a released lock is in cooldown.
+    """Return the placeholder owner token to store while a released lock is in cooldown.
 
-    No acquisition has this token, so a delayed request from the former holder cannot affect the
-    cooldown.
+    The placeholder matches no acquisition, so a delayed request from the former holder cannot
+    affect the cooldown.
     """
     return f"{parse_holder(owner_token)}:0"
 
 
 def is_cooldown(text: str) -> bool:
-    """Return whether a stored value marks a released lock that cannot be acquired yet."""
+    """Return whether a stored value is the placeholder for a lock that is in cooldown."""
     value = parse_lock_value(text)
     return value is not None and value.owner_token == make_cooldown_token(value.owner_token)
 
 
 def parse_access_mode(owner_token: str) -> Access | None:
-    """Return the access mode of an owner token or suffix, or None for an exclusive lock."""
+    """Return the access mode encoded in an owner token's suffix, or None if it has no suffix."""
     for letter in owner_token.rpartition(":")[2].strip("0123456789"):
         return _ACCESS_BY_SUFFIX.get(letter)
     return None
 
 
 def parse_permits(owner_token: str) -> float:
-    """Return the number of permits in a semaphore token, and 1 for any other token."""
+    """Return the permit count encoded in a semaphore's owner token, or 1 for other locks."""
     permits = owner_token.rpartition("s")[2]
     return int(permits) if parse_access_mode(owner_token) == "permit" else 1
 
@@ -171,7 +172,7 @@ def is_owned_by(value: str, owner_token: str) -> bool:
 
 
 def describe_holder(text: str) -> str:
-    """Return the holder of a stored value for display, without the secret number.
+    """Return a printable name for the holder in a stored lock value, omitting the secret.
 
     Values written by other libraries are truncated, and their control characters are escaped so
     that they cannot forge log lines or control a terminal.
@@ -198,8 +199,8 @@ def make_default_label(hostname: str, pid: int) -> str:
 class Ticket(NamedTuple):
     """The name and stored value of a lock that was handed over but not yet adopted.
 
-    The value contains a new owner token, because other clients may have seen the old token. Its
-    fencing token is written with a leading zero, which distinguishes a ticket from a lease.
+    The value contains a new owner token, because other clients may have seen the previous one. The
+    fencing token in the value has a leading zero, which distinguishes a ticket from a lease.
     """
 
     name: str
@@ -239,8 +240,8 @@ class Ticket(NamedTuple):
     def make_adopter_token(self, holder: str, number: int) -> str:
         """Return an owner token for the client that adopts this ticket.
 
-        The token includes digits of the ticket's fencing token, so that `is_adopted_by` can tell
-        later that the ticket was used.
+        The owner token includes the last 10 digits of the ticket's fencing token, so that
+        `is_adopted_by` can later detect that the ticket was used.
         """
         return f"{holder}:{self._fencing_token_digits}{number % 10**10:010}"
 

@@ -82,7 +82,7 @@ class Watchdog:
             self._schedule_extension(controller)
 
     def unwatch(self, controller: LeaseController) -> asyncio.Task[None] | None:
-        """Stop watching a lease. If none is left to extend, cancel and return the watchdog task."""
+        """Stop watching a lease. If the watchdog task is now idle, cancel it and return it."""
         self._unscheduled.pop(controller, None)
         if controller.due_tick is not None:
             self._unschedule(controller)
@@ -133,9 +133,9 @@ class Watchdog:
                 # lease caused its whole batch to fail.
                 batches.append({controller: request})
                 continue
-            # The timeout of a batch depends on the lease that expires first. To avoid giving the
-            # other leases a much shorter timeout than they need, group leases only if their
-            # remaining times are within a factor of two.
+            # A batch's timeout is based on the lease that expires first. Batch leases together only
+            # if their remaining times are within a factor of two, so that no lease gets a much
+            # shorter timeout than it would on its own.
             key = request.ttl_ms, math.frexp(controller.remaining)[1]
             if key not in latest or len(latest[key]) >= self._backend.max_extend_batch:
                 latest[key] = {}
@@ -166,7 +166,7 @@ class Watchdog:
         return child
 
     async def _extend(self, batch: _Batch, timeout: float) -> None:
-        """Extend the leases in `batch` with one request, removing each as its result is handled."""
+        """Extend the leases with one request. Remove each from `batch` once it has a result."""
         controllers = list(batch)
         try:
             replies = await self._backend.extend(
@@ -250,8 +250,8 @@ class Watchdog:
     def _schedule_extension(self, controller: LeaseController, age: float = 0.0) -> None:
         """Schedule the lease's next extension for when a third of its remaining time has passed.
 
-        `age` is how many seconds this call was postponed. The delay is computed as of that earlier
-        time.
+        `age` is the number of seconds that the lease has already waited to be scheduled. That time
+        counts toward the delay.
         """
         delay = clock.compute_extension_delay(controller.remaining + age, random.random()) - age
         self._schedule(controller, clock.compute_due_tick(self._loop.time(), delay))
@@ -299,9 +299,9 @@ class Watchdog:
         return [controller for controller in due if controller.due_tick is not None]
 
     def _watch_deadline(self, controller: LeaseController) -> None:
-        """Mark the lease as lost if its deadline has passed, or else check again at the deadline.
+        """Mark the lease as lost if it has expired. Otherwise, set a timer for its deadline.
 
-        The second check is needed because an extension may have moved the deadline by then.
+        The timer calls this method again, because an extension may have moved the deadline.
         """
         self._cancel_deadline_timer(controller)
         if controller.expire_if_overdue():
