@@ -433,7 +433,7 @@ def log_long_wait(name: str, refused: Refused, waited_s: float) -> bool:
     holder, ttl_left = tokens.describe_holder(refused.value), refused.ttl_left
     remaining = "without a TTL" if ttl_left is None else f"with {ttl_left:.1f} s left"
     if refused.is_guarded:
-        remaining = "until its guarded transaction ends (see `aiodlock show`)"
+        remaining = "until the transaction that called guard() ends (see `aiodlock show`)"
     _log.warning(
         "Still waiting for lock %r after %.0f s: held by %s %s",
         name,

@@ -290,7 +290,7 @@ class NoMajorityError(TransientError):
     ) -> None:
         details = "; ".join(f"{node}: {response}" for node, response in nodes.items())
         summary = (
-            "too few nodes of the quorum responded"
+            "too few Redlock nodes responded"
             if outcome == "unreachable"
             else "the quorum is undecided"
         )
