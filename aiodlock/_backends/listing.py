@@ -16,7 +16,7 @@ def get_literal_prefix(pattern: str) -> str:
 
 def filter_names(names: Iterable[str | None], pattern: str) -> set[str]:
     """Return the names that match `pattern`."""
-    # Redis SCAN and many shells accept both `[^a]` and `[!a]`, but fnmatch accepts only `[!a]`.
+    # Redis negates a character class with `[^a]`, but fnmatch uses `[!a]`. Accept both.
     pattern = pattern.replace("[^", "[!")
     return {name for name in names if name is not None and fnmatch.fnmatchcase(name, pattern)}
 

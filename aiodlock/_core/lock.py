@@ -243,9 +243,9 @@ class Lock:
 
     async def _break_lease(self, current_value: str) -> bool:
         parsed = tokens.parse_lock_value(current_value)
-        # A lock in cooldown stores a placeholder owner token, which is the same for all of a
-        # client's cooldowns. Match on the whole value instead, so that a delayed request cannot
-        # remove a newer cooldown.
+        # A lock that `hold_at_least` keeps after release has a placeholder owner token, which the
+        # client reuses. For such a lock, compare the whole value rather than the token, so that a
+        # delayed request cannot delete a newer value.
         token = (
             parsed.owner_token
             if parsed and not tokens.is_cooldown(current_value)

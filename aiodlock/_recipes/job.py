@@ -41,7 +41,8 @@ from .standby import (
 
 _log = logging.getLogger("aiodlock")
 
-_TTL_ROUNDING_S: Final = 0.01  # Servers report the remaining TTL in whole milliseconds.
+# Tolerance for comparing expiry times, well above the 1 ms precision of the TTLs on the server.
+_TTL_ROUNDING_S: Final = 0.01
 
 JobFunction: TypeAlias = Callable[[Lease], Coroutine[Any, Any, object]]
 

@@ -121,7 +121,7 @@ def _prepare_demo_redis(url: str, prefix: str) -> Iterator[str]:
 def _run_scenario(
     lock: str, url: str, prefix: str, seconds: float, progress: Progress
 ) -> list[Interval]:
-    """Test one lock implementation for about `seconds`, and return when each worker held it."""
+    """Test one lock for about `seconds`, and return the intervals in which workers held it."""
     pool = _WorkerPool(lock, url, prefix, progress)
     try:
         pool.run_until(lambda: len({interval.worker for interval in pool.history}) == _WORKER_COUNT)

@@ -138,7 +138,8 @@ $$;
 -- _tombstone_ms  If positive, delayed acquire requests from _token are rejected for this long.
 -- _nobody        The token that is stored in place of the owner token during the cooldown.
 --
--- Return ["ours", null, notifications] or ["not ours", lock value, notifications].
+-- Return ["ours", null, notifications] on success.
+-- Return ["not ours", lock value, notifications] if the caller does not hold the lock.
 CREATE OR REPLACE FUNCTION aiodlock_v1_release(
   _row aiodlock_lease, _token text, _seat text, _keep_ms int8, _tombstone_ms int8, _nobody text
 ) RETURNS json LANGUAGE plpgsql AS $$
@@ -171,7 +172,8 @@ BEGIN
 END $$;
 
 -- Extend the lease whose value is _value, never shortening it.
--- Return ["ours"] or ["not ours", lock value].
+-- Return ["ours"] on success.
+-- Return ["not ours", lock value] if the caller does not hold the lock.
 CREATE OR REPLACE FUNCTION aiodlock_v1_extend(
   _row aiodlock_lease, _value text, _seat text, _ttl_ms int8
 ) RETURNS json LANGUAGE plpgsql AS $$
@@ -185,8 +187,9 @@ BEGIN
 END $$;
 
 -- Implement Lease.hand_over(). Replace the lease with a ticket, which another process can use to
--- take over the lock within _within_ms milliseconds.
--- Return ["ours"] or ["not ours", lock value].
+-- take over the lock. The ticket expires after _within_ms milliseconds.
+-- Return ["ours"] on success.
+-- Return ["not ours", lock value] if the caller does not hold the lock.
 CREATE OR REPLACE FUNCTION aiodlock_v1_hand_over(
   _row aiodlock_lease, _value text, _within_ms int8, _ticket text
 ) RETURNS json LANGUAGE plpgsql AS $$
@@ -203,7 +206,8 @@ END $$;
 -- Cache the result of a `once` call for _keep_ms milliseconds, and release the lock. All waiters
 -- are removed from the queue and notified, so that they read the result instead of receiving the
 -- lock and repeating the work.
--- Return ["ours", null, notifications] or ["not ours", lock value].
+-- Return ["ours", null, notifications] on success.
+-- Return ["not ours", lock value] if the caller does not hold the lock.
 CREATE OR REPLACE FUNCTION aiodlock_v1_keep(
   _row aiodlock_lease, _value text, _keep_ms int8, _result text
 ) RETURNS json LANGUAGE plpgsql AS $$

@@ -28,7 +28,7 @@ from ...._core.tasks import cancel_and_wait
 from .protocol import BorrowedConnection, LuaScript, ScriptCall, is_error_reply
 from .transport import StreamTransport, get_raw_transport
 
-# A timer that fires more than this late indicates that the event loop was blocked.
+# If a timer is late by more than this, assume that the event loop was blocked.
 _LOOP_STALL_S: Final = 0.05
 _TIMER_RESOLUTION_S: Final = 0.005
 # Write the buffered requests as soon as there are this many, so that the server can start on them
