@@ -67,8 +67,8 @@ class SharedLockPolicy(LockPolicy):
             (access, tokens.parse_access_mode(acquisition.token)), "acquire the lock only once"
         )
         raise RuntimeError(
-            f"This task already holds lock {acquisition.name!r} ({access}) and would wait for "
-            f"itself: {hint}"
+            f"This task already holds lock {acquisition.name!r} ({access}), so acquiring it "
+            f"again would deadlock: {hint}"
         )
 
 

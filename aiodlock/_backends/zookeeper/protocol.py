@@ -44,7 +44,7 @@ _DENIED_MESSAGES: Final = {
     -115: "authentication failed",
     -120: "the server only supports local sessions",
     -124: "the server requires another authentication scheme, such as SASL",
-    -125: "the quota for the path is exceeded",
+    -125: "the path's quota has been exceeded",
 }
 # This limit is large enough for a list of 500,000 znode names. It also catches connections to other
 # kinds of server, such as HTTP. Text that is misread as a 4-byte message length exceeds the limit.
