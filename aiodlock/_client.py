@@ -36,7 +36,7 @@ from ._core.tasks import (
     get_running_loop_or_none,
     wait_shielded,
 )
-from ._core.tokens import Ticket
+from ._core.tokens import HandOverTicket
 from ._core.validation import (
     validate_hold_at_least,
     validate_label,
@@ -409,7 +409,7 @@ class LockClient:
             UnsupportedFeatureError: The backend is Redlock, etcd or ZooKeeper.
         """
         self._factory.check_feature_supported(Feature.HAND_OVER, "adopt()")
-        parsed_ticket = Ticket.parse(ticket)
+        parsed_ticket = HandOverTicket.parse(ticket)
         options = self._resolve_options(
             ttl=ttl,
             auto_extend=auto_extend,
@@ -766,7 +766,7 @@ class LockClient:
         elif self._runtime is not None and get_running_loop_or_none() is self._runtime.loop:
             self._start_closing()
         elif self._runtime is not None:
-            self._runtime.detach()
+            self._runtime.abandon_without_loop()
 
     def __repr__(self) -> str:
         state = "closed" if self._is_closed else "new" if self._runtime is None else "open"
@@ -847,7 +847,7 @@ class LockClient:
             "A LockClient was still open when its event loop closed. "
             "Use `async with client`, or await client.aclose() before the loop closes."
         )
-        runtime.detach()
+        runtime.abandon_without_loop()
         self._runtime = None
         self._factory.recreate_resources()
 
@@ -890,7 +890,7 @@ class LockClient:
     def _reset_after_fork(self) -> None:
         """Reset the client in a forked child, without touching the parent's connections."""
         if self._runtime is not None:
-            self._runtime.detach()
+            self._runtime.abandon_without_loop()
         _inherited_resources.append((self._runtime, self._factory.after_fork()))
         self._runtime = self._close_task = None
 

@@ -21,7 +21,7 @@ from .errors import (
     UnsupportedFeatureError,
     WrongLockTypeError,
 )
-from .tokens import Access, Ticket, parse_access_mode, parse_lock_value
+from .tokens import Access, HandOverTicket, parse_access_mode, parse_lock_value
 
 # `StateT` is the type of `Acquisition.backend_state`. It defaults to `Any` so that code outside the
 # backends can omit the type argument. The `TypeVar` comes from `typing_extensions` because
@@ -89,7 +89,7 @@ class LeaseRef(Protocol[StateT]):
 class TicketAcquisition(Acquisition[StateT]):
     """An acquisition that takes over a lock with a ticket from `Lease.hand_over`."""
 
-    def __init__(self, name: str, token: str, ticket: Ticket) -> None:
+    def __init__(self, name: str, token: str, ticket: HandOverTicket) -> None:
         super().__init__(name, token)
         self.ticket = ticket
 

@@ -19,7 +19,7 @@ loop's thread or can be called in any thread.
     schedule_release      The block's coroutine is destroyed  any     Release, if the loop runs
     on_garbage_collected  The Lease is collected while held   any     None; the lock expires
     abandon               Client closed, or the loop stopped  any     None; the lock expires
-    detach                Fork, or the loop is gone           any     None; the lock is untouched
+    abandon_without_loop  Fork, or the loop is gone           any     None; the lock is untouched
 
 `hand_over` and `store_result` also end a lease. They send their own request instead of a release.
 
@@ -479,7 +479,7 @@ class LeaseController:
         self._context.stop_extending(self)
         self._context.unregister(self)
 
-    def detach(self) -> None:
+    def abandon_without_loop(self) -> None:
         """End the lease locally without touching tasks, timers or futures of its event loop."""
         self.is_finished = True
         self._machine.mark_lost(LostReason.CLOSED)

@@ -13,7 +13,7 @@ from .controller import LeaseController
 from .errors import LockError, LostReason
 from .scope import LeaseScope
 from .state import LeaseState
-from .tokens import Ticket
+from .tokens import HandOverTicket
 from .validation import validate_seconds, validate_ttl
 
 
@@ -249,7 +249,7 @@ class Lease:
             )
         controller.check_event_loop()
         controller.check()
-        ticket = Ticket.create(controller.name, self.holder, self.fencing_token)
+        ticket = HandOverTicket.create(controller.name, self.holder, self.fencing_token)
         try:
             await controller.hand_over(ticket.value, clock.to_milliseconds(within))
         except (LockError, asyncio.CancelledError):

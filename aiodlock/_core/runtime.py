@@ -207,10 +207,10 @@ class ClientRuntime:
             for task in pending:
                 task.cancel()
 
-    def detach(self) -> None:
+    def abandon_without_loop(self) -> None:
         """End all leases without contacting the server, after a fork or once the loop is closed."""
         for controller in self._list_controllers():
-            controller.detach()
+            controller.abandon_without_loop()
 
     def _list_controllers(self) -> list[LeaseController]:
         return [

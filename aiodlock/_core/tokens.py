@@ -196,7 +196,7 @@ def make_default_label(hostname: str, pid: int) -> str:
     return f"{host or 'host'}-{pid}"
 
 
-class Ticket(NamedTuple):
+class HandOverTicket(NamedTuple):
     """The name and stored value of a lock that was handed over but not yet adopted.
 
     The value contains a new owner token, because other clients may have seen the previous one. The
@@ -212,7 +212,7 @@ class Ticket(NamedTuple):
         return packed.decode().rstrip("=")
 
     @classmethod
-    def parse(cls, text: object) -> Ticket:
+    def parse(cls, text: object) -> HandOverTicket:
         """Parse a ticket string. The string is secret, so error messages never include it."""
         requirement = "ticket must be a str returned by Lease.hand_over()"
         if not isinstance(text, str):
@@ -227,7 +227,7 @@ class Ticket(NamedTuple):
         raise ValueError(f"{requirement}; got an invalid str of {len(text)} characters")
 
     @classmethod
-    def create(cls, name: str, holder: str, fencing_token: int) -> Ticket:
+    def create(cls, name: str, holder: str, fencing_token: int) -> HandOverTicket:
         """Create a ticket for the lease with this holder and fencing token."""
         owner_token = format_owner_token(holder, next(generate_secret_numbers()))
         return cls(name, f"{owner_token}/0{fencing_token}")

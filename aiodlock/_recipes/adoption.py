@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from .._core.backend import Acquisition, TicketAcquisition
 from .._core.policy import LockPolicy
-from .._core.tokens import Ticket
+from .._core.tokens import HandOverTicket
 
 
 class AdoptionPolicy(LockPolicy):
     """The policy for a lock that is taken over with a ticket from `Lease.hand_over`."""
 
-    def __init__(self, ticket: Ticket) -> None:
+    def __init__(self, ticket: HandOverTicket) -> None:
         self._ticket = ticket
 
     def create_acquisition(self, name: str, holder: str, number: int) -> Acquisition:

@@ -21,7 +21,7 @@ from tests.conftest import MakeClient
 from tests.mutation.mutant import script_sha, script_source
 from tests.support.cancellation import cancel_at_every_step
 from tests.support.holders import KEY, has_queue_length
-from tests.support.internals import Ticket, get_controller
+from tests.support.internals import HandOverTicket, get_controller
 from tests.support.polling import wait_until
 from tests.support.processes.base import PythonProcess
 from tests.support.proxy import ChaosProxy
@@ -88,10 +88,10 @@ async def test_ticket_cannot_be_forged(locks: LockClient, theirs: LockClient) ->
     lease = await locks.lock("n").acquire()
     ticket = await lease.hand_over(within=TICKET_TTL_S)
     for owner_token in (lease.owner_token, f"{lease.holder}:1"):
-        forged = Ticket("n", f"{owner_token}/0{lease.fencing_token}")
+        forged = HandOverTicket("n", f"{owner_token}/0{lease.fencing_token}")
         assert await get_adoption_failure(theirs.adopt(str(forged))) is LostReason.EXPIRED
     with pytest.raises(ValueError, match="ticket must be"):  # The value of a cooldown.
-        theirs.adopt(str(Ticket("n", f"{lease.holder}:0/0{lease.fencing_token}")))
+        theirs.adopt(str(HandOverTicket("n", f"{lease.holder}:0/0{lease.fencing_token}")))
     await (await theirs.adopt(ticket)).release()
 
 

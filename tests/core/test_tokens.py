@@ -8,7 +8,7 @@ import re
 
 import pytest
 
-from tests.support.internals import Ticket, _tokens
+from tests.support.internals import HandOverTicket, _tokens
 
 CLIENT_ID = "0123456789abcdef0123456789abcdef"
 HOLDER = "web-1:0123456789abcdef0123456789abcdef"
@@ -65,11 +65,11 @@ def test_partition_member_format() -> None:
 
 
 def test_ticket_format() -> None:
-    assert re.fullmatch(f"{HOLDER}:[1-9][0-9]*/07", Ticket.create("a", HOLDER, 7).value)
+    assert re.fullmatch(f"{HOLDER}:[1-9][0-9]*/07", HandOverTicket.create("a", HOLDER, 7).value)
 
-    ticket = Ticket("invoice ~~~ 42", f"{HOLDER}:45/07")
+    ticket = HandOverTicket("invoice ~~~ 42", f"{HOLDER}:45/07")
     assert str(ticket) == TICKET_TEXT
-    assert Ticket.parse(TICKET_TEXT) == ticket
+    assert HandOverTicket.parse(TICKET_TEXT) == ticket
     assert ticket.fencing_token == 7
     assert _tokens.is_ticket(ticket.value)
     assert _tokens.parse_lock_value(ticket.value) == (f"{HOLDER}:45", 7, HOLDER)
@@ -78,7 +78,7 @@ def test_ticket_format() -> None:
 
 
 def test_adopted_lease_format() -> None:
-    ticket = Ticket("a", f"{HOLDER}:45/01700000000000007")
+    ticket = HandOverTicket("a", f"{HOLDER}:45/01700000000000007")
     assert ticket.make_adopter_token(HOLDER, 990000000123) == f"{HOLDER}:00000000070000000123"
     assert ticket.is_adopted_by(f"{HOLDER}:00000000070000000123/1700000000000008")
     assert not ticket.is_adopted_by(f"{HOLDER}:00000000060000000123/1700000000000008")

@@ -79,7 +79,7 @@ from aiodlock._core.events import OBSERVER_METHODS, LockEvent
 from aiodlock._core.lease import get_controller
 from aiodlock._core.state import LeaseStateMachine
 from aiodlock._core.tasks import BackgroundTasks
-from aiodlock._core.tokens import Access, Ticket
+from aiodlock._core.tokens import Access, HandOverTicket
 from aiodlock._core.watchdog import Watchdog
 from aiodlock._recipes.partition import group as _group
 from aiodlock._recipes.partition import item_source as _item_source

@@ -277,7 +277,7 @@ class ScriptExecutor:
             async with asyncio.timeout_at(deadline), self._borrow_mutex:
                 if should_skip():
                     return _SKIPPED_ERROR
-                borrowed = await BorrowedConnection.borrow(source)
+                borrowed = await BorrowedConnection.from_source(source)
                 try:
                     # Check again just before sending, because the caller may have been cancelled
                     # while the connection was being opened.

@@ -80,7 +80,7 @@ class BorrowedConnection:
         self.connection.retry = Retry(NoBackoff(), 0)
 
     @classmethod
-    async def borrow(cls, source: ConnectionSource) -> BorrowedConnection:
+    async def from_source(cls, source: ConnectionSource) -> BorrowedConnection:
         """Borrow a connection from `source` and connect it. The caller must apply a timeout.
 
         Raises:

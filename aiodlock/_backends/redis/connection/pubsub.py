@@ -137,7 +137,7 @@ class Subscriber:
         self.is_current = True
         try:
             async with asyncio.timeout(self._request_timeout):
-                self._borrowed = borrowed = await BorrowedConnection.borrow(
+                self._borrowed = borrowed = await BorrowedConnection.from_source(
                     await self._get_source(self._request_timeout)
                 )
                 if not self.is_current:

@@ -183,10 +183,10 @@ class PrimaryRouter:
         """
         try:
             async with asyncio.timeout(self._request_timeout / 4):
-                return await BorrowedConnection.borrow(self._source)
+                return await BorrowedConnection.from_source(self._source)
         except TimeoutError:
             async with asyncio.timeout(self._request_timeout * 3 / 4):
-                return await BorrowedConnection.borrow(self._source)
+                return await BorrowedConnection.from_source(self._source)
 
     def _on_multiplexer_lost(self, multiplexer: Multiplexer) -> None:
         if self._multiplexer is multiplexer:
