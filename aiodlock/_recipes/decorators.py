@@ -73,7 +73,8 @@ class NameTemplate:
                 converted = _FORMATTER.convert_field(value, conversion)
                 text = format(converted, (spec or "").format_map(bound.arguments))
                 name += self._render_field(index, value, text)
-        # Sets are formatted with braces, and the order of their elements varies between processes.
+        # A brace in the name may come from a formatted set. Sets are not allowed, because the order
+        # of their elements varies between processes.
         if has_memory_address(name) or "{" in name:
             self._reject_process_dependent_fields(name, bound.arguments)
         return name

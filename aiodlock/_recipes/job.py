@@ -41,7 +41,8 @@ from .standby import (
 
 _log = logging.getLogger("aiodlock")
 
-# Tolerance for comparing expiry times, well above the 1 ms precision of the TTLs on the server.
+# The tolerance for comparing expiry times. The server rounds TTLs to whole milliseconds, so 10 ms
+# covers the rounding error with a wide margin.
 _TTL_ROUNDING_S: Final = 0.01
 
 JobFunction: TypeAlias = Callable[[Lease], Coroutine[Any, Any, object]]
@@ -198,7 +199,8 @@ class JobRunner:
             self._has_succeeded = error is None
         elif controller.lost_reason not in (None, LostReason.CLOSED):
             # The lease was lost, so back off as if the run had failed. `work` may have caused the
-            # loss by blocking the event loop, and an immediate retry would lose the lease again.
+            # loss by blocking the event loop. In that case, an immediate retry would lose the lease
+            # again.
             self._schedule_next_run(controller, started_at, has_failed=True)
         if cancelled is not None:
             raise cancelled
@@ -206,7 +208,7 @@ class JobRunner:
     def _schedule_next_run(
         self, controller: LeaseController, started_at: float, *, has_failed: bool
     ) -> None:
-        """Schedule the next run according to `every`, or to the retry backoff after a failure."""
+        """Schedule the next run, using `every` after a success and the backoff after a failure."""
         now = clock.now()
         next_run_at = math.inf if self._every is None else started_at + self._every
         if not has_failed or now - started_at > self._retry.maximum:

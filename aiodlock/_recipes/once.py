@@ -96,7 +96,7 @@ class OnceRunner:
         return stored, result
 
     def _encode(self, result: object) -> str:
-        """Serialize `result` with `dumps`, and return it as text with a str or bytes type tag."""
+        """Serialize `result` to text, with a tag that says whether `dumps` gave str or bytes."""
         dumped = self._dumps(result)
         if not isinstance(dumped, str | bytes):
             raise TypeError(f"'dumps' must return str or bytes; got {type(dumped).__qualname__}")

@@ -98,8 +98,9 @@ class ReentrantLease(Lease):
             self._entries.remove(scope)
         if self._controller.is_active:
             return not self._entries
-        # The lease is lost. Release it only when the outermost `async with` block exits. If the
-        # loss was caused by closing the client, the lock must stay held on the server until then.
+        # The lease is lost. Release it only when the outermost `async with` block exits. Closing
+        # the client marks a lease as lost while the server still holds the lock, and the lock must
+        # keep protecting the enclosing blocks until they exit.
         return len(self._scopes) == 1
 
 

@@ -24,8 +24,8 @@ from .._core.tasks import can_await_during_exit, wait_shielded
 
 _log = logging.getLogger("aiodlock")
 
-# The server can report a cooldown as up to this much longer than the requested duration. The causes
-# are network latency and etcd's rounding of TTLs to whole seconds.
+# The maximum amount by which the cooldown that the server reports can exceed the requested one. The
+# difference comes from network latency, and from etcd rounding TTLs to whole seconds.
 COOLDOWN_TOLERANCE_S: Final = 3.0
 _MIN_CHECK_INTERVAL_S: Final = 1.0
 _MAX_CHECK_INTERVAL_S: Final = 30.0
@@ -139,8 +139,8 @@ class CooldownShortener:
         if due_in > 0:
             return due_in
         self._cooldown_value = None
-        # Break the lock only if it still stores the value that marks this cooldown. If a new run
-        # has started meanwhile, the value is different, so that run is not interrupted.
+        # Force-release the lock only if it still stores the value that marks this cooldown. If a
+        # new run has started meanwhile, the value is different, so that run is not interrupted.
         if await self._lock._break_lease(holder.value):  # noqa: SLF001
             _log.warning(
                 "Job %r is due now according to every=%g, so this instance ended the cooldown "

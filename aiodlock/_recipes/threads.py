@@ -54,8 +54,8 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
             f"run_in_thread() takes a blocking function, but {function!r} is async; "
             "await it directly instead"
         )
-    # This lock decides whether the function runs. The thread tries to acquire it before calling the
-    # function, and the caller tries to acquire it when cancelled. If the caller gets the lock
+    # `start_guard` decides whether the function runs. The thread tries to acquire it before calling
+    # the function, and the caller tries to acquire it when cancelled. If the caller acquires it
     # first, the function is skipped.
     start_guard = threading.Lock()
 

@@ -18,7 +18,8 @@ from ._grant import Grant, StaleFenceError, SupportsFencing, to_grant, validate_
 _MAX_PREFIX_BYTES: Final = 128
 _MIN_TTL_S: Final = 0.01
 _MAX_TTL_S: Final = 1e12  # A larger TTL could lose precision when converted to milliseconds.
-_MAX_COMMAND_ARGS: Final = 1000  # Lua's unpack() fails at about 8000 arguments.
+# Lua's unpack() fails at about 8000 arguments, so this limit leaves a wide safety margin.
+_MAX_COMMAND_ARGS: Final = 1000
 _ESCAPES: Final = str.maketrans({"{": "%7B", "}": "%7D", "%": "%25"})
 
 CommandArg = str | bytes | int | float

@@ -9,8 +9,8 @@ from aiodlock._backends.sql_adapters import Row, SqlAdapter, create_sql_adapter
 
 from ._grant import Grant, StaleFenceError, SupportsFencing, to_grant, validate_name
 
-# PostgreSQL allows 63 bytes per identifier. Limit the table name to 58, because the name of the
-# second table adds the suffix "_once".
+# PostgreSQL allows 63 bytes per identifier. Limit the table name to 58 bytes, to leave room for the
+# 5-byte suffix "_once" in the name of the table that `claim_once` uses.
 _TABLE_NAME_PATTERN: Final = re.compile(
     r"(?:[A-Za-z_][A-Za-z0-9_]{0,62}\.)?[A-Za-z_][A-Za-z0-9_]{0,57}"
 )
@@ -213,7 +213,8 @@ class SqlFence:
             statement.format(*adapter.placeholders, **self._tables), parameters
         )
         if not adapter.in_transaction():
-            # With some drivers, autocommit mode can only be detected after a statement has run.
+            # Check for autocommit mode again, because some drivers reveal it only after a statement
+            # has run.
             raise RuntimeError(_NO_TRANSACTION_MESSAGE)
         return row
 

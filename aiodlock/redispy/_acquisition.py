@@ -21,9 +21,10 @@ from ._scripts import CONNECTION_ERRORS, LuaScript, RedisClient, RedisKey, load_
 
 T = TypeVar("T")
 
-# The TTL of the temporary value that reserves the key when acquiring takes two requests.
+# A lock with a custom token or without a TTL is acquired in two requests. The first request stores
+# a temporary value in the lock's key, with this TTL.
 CLAIM_TTL_MS: Final = 10_000
-# The extra time after `blocking_timeout` to wait for the response to the last attempt.
+# How long to keep waiting for the response to the last attempt after `blocking_timeout` expires.
 LAST_RESPONSE_TIMEOUT_S: Final = 0.1
 _CLAIM_SCRIPT: Final = load_script("claim")
 _SETTLE_SCRIPT: Final = load_script("settle")
@@ -102,8 +103,9 @@ class RedisPyAcquisition:
                 f"Timed out acquiring lock {name!r}: no response from Redis within blocking_timeout"
             )
         error = request.exception()
-        # Roll back only if the key may have been written. That is possible after a connection
-        # error, or if the first of two requests succeeded.
+        # Roll back only if the lock's key may have been written. That is possible after a
+        # connection error, or if the temporary value was stored but the request to replace it with
+        # the token failed.
         if error is not None and (isinstance(error, CONNECTION_ERRORS) or self._claim_deadline):
             cancelled = await _background_tasks.run_shielded(
                 self._roll_back(request), "rolling back", name
@@ -186,8 +188,8 @@ async def release_lock(client: RedisClient, key: RedisKey, token: str | bytes) -
         )
         raise
     reply = request.result()
-    # If the request was resent after a lost reply, the retry finds nothing to delete. Assume that
-    # the first attempt deleted the key, and report success.
+    # If the first attempt deleted the key but its reply was lost, the retry finds nothing to
+    # delete. Therefore report success whenever the request was retried.
     return bool(reply.value) or reply.was_retried
 
 

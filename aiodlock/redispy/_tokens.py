@@ -15,8 +15,8 @@ OwnerTask = asyncio.Task[Any] | None
 class TaskLocalTokenStore(SimpleNamespace):
     """Stores a separate lock token for each task. Used as `lock.local` by default.
 
-    A task that has never tried to acquire this lock object gets the token that was stored most
-    recently. This lets one task acquire the lock and another task release it, as in redis-py.
+    If a task has never tried to acquire this lock object, it sees the token that any task stored
+    most recently. This lets one task acquire the lock and another task release it, as in redis-py.
     """
 
     def __init__(self) -> None:

@@ -190,7 +190,7 @@ class LocalWaitQueue:
         was_head = waiter is self._waiters[0]
         self._waiters.remove(waiter)
         if was_head and self._waiters:
-            # If the first waiter left without the lock, it may have missed its attempt to acquire
-            # the lock. Let the next waiter try immediately.
+            # If the first waiter timed out, failed or was cancelled, it may have left just as the
+            # lock became free. Let the next waiter try immediately.
             self._waiters[0].should_attempt = self._waiters[0].should_attempt or not acquired
             self._waiters[0].wake()

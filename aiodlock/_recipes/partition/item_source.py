@@ -103,7 +103,7 @@ class ItemSource:
                     exc_info=error,
                     extra={"lock_name": name},
                 )
-            # Tell the other members about the change in two cases:
+            # If the item list has changed, tell the other members, but only in two cases:
             # - A periodic reload found the change. Announcing after every reload could cause an
             #   endless loop, because each announcement makes the other members reload.
             # - The list became shorter. This member's quota shrinks, so the other members need the

@@ -32,11 +32,12 @@ _log = logging.getLogger("aiodlock")
 
 # How often a member counts the group's members and adjusts the number of items that it owns.
 _BALANCE_INTERVAL_S: Final = 1.0
-# A member with too few items rebalances more often, but waits at least this long each time.
+# The minimum interval between rebalances. A member with too few items rebalances more often than
+# usual, so that it finds free items sooner.
 _MIN_BALANCE_INTERVAL_S: Final = 0.1
 # The number of item locks to inspect concurrently while searching for free items.
 _INSPECT_BATCH_SIZE: Final = 100
-# The maximum request rate when repeated searches find no free item.
+# The maximum number of item locks to inspect per second while searches keep finding no free item.
 _MAX_INSPECTIONS_PER_S: Final = 200
 # The minimum time between warnings about items that could not be acquired. Without a limit,
 # thousands of items could each log the same error.
@@ -117,8 +118,8 @@ class PartitionMember:
                 async with group.rejoin_lock if self.joined.done() else group.join_lock as lease:
                     if self.joined.done():
                         await self._verify_item_leases()
-                        # Give the other members time to rejoin, so that the first one back does not
-                        # take every item.
+                        # The other members may have lost their membership too. Give them time to
+                        # rejoin, so that the first member to rejoin does not take every item.
                         await asyncio.sleep(2 * _BALANCE_INTERVAL_S)
                     else:
                         self.joined.set_result(None)
@@ -190,7 +191,7 @@ class PartitionMember:
     async def _acquire_free_items(self, target_count: int) -> float:
         """Acquire free items until this member owns `target_count` items.
 
-        Each call searches for at most about a second.
+        Each call stops searching after about one second.
 
         Returns:
             The time at which to continue the search, or infinity if there is no need to.
@@ -274,7 +275,8 @@ class PartitionMember:
         try:
             info = await self._group.make_item_lock(name).inspect()
         except LockError as error:
-            # Log the error and continue, because other items may be on a reachable cluster node.
+            # Log the error and continue. On Redis Cluster, the locks of other items may be on nodes
+            # that are still reachable.
             self._log_acquire_error(error)
         else:
             if not info.held:
@@ -301,7 +303,9 @@ class PartitionMember:
         Items that this member held before are checked first. The rest are checked in random order,
         so that members rarely compete for the same item.
         """
-        # Stop exempting orphaned items from the quota, because another member may now take them.
+        # This member may hold orphaned items in addition to its quota. Count those items toward the
+        # quota again, because the members or items have changed and another member may now take
+        # them.
         self._extra_items.clear()
         previous, self._changed_at = self._next_check_at, clock.now()
         self._next_check_at = {
@@ -317,8 +321,9 @@ class PartitionMember:
             if worker.acquire_error is not None:
                 self._log_acquire_error(worker.acquire_error)
             if name in self._next_check_at:
-                # The search for free items starts with the earliest check time. If this member held
-                # the item, use -1 so that the member tries to get the same item back first.
+                # The search for free items checks them in order of `_next_check_at`. If this member
+                # held the item, use -1, which sorts before every other value, so that the member
+                # tries to get the same item back first.
                 self._next_check_at[name] = (
                     -1 if worker.lease else clock.now() + _MIN_BALANCE_INTERVAL_S
                 )
