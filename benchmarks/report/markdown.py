@@ -13,11 +13,11 @@ from ..thresholds import THRESHOLDS, ThresholdResult, evaluate_thresholds
 OVERVIEW_COLUMNS: Final = (
     ("cycle-1", "client_cpu_us", "Client CPU per cycle (µs)"),
     ("cycle-1", "server_cpu_us", "Server CPU per cycle (µs)"),
-    ("cycle-100", "cycles_per_s", "Cycles/s, 100 tasks on 100 locks"),
-    ("handoff-100", "handoff_median_ms", "Hand-off latency (ms)"),
+    ("cycle-100", "cycles_per_s", "Cycles per second, 100 tasks on 100 locks"),
+    ("handoff-100", "handoff_median_ms", "Hand-off latency, 100 tasks on one lock (ms)"),
     ("handoff-100", "longest_wait_ms", "Longest wait, 100 tasks on one lock (ms)"),
     ("handoff-100", "connections", "Connections, 100 tasks on one lock"),
-    ("idle-100", "sent_per_s", "Requests/s per waiting task"),
+    ("idle-100", "sent_per_s", "Requests per second from each waiting task"),
 )
 """The scenario, metric and heading of each column of the overview table."""
 LIBRARIES: Final = (
@@ -30,10 +30,10 @@ COLUMNS: Final[dict[str, str]] = {
     "cycles_per_s": "Cycles per second",
     "healthy_ms": "Cycle time before the fault (ms)",
     "cycle_ms": "Cycle time (ms)",
-    "cycle_ratio": "Cycle time relative to before the fault",
+    "cycle_ratio": "Ratio of cycle time during the fault to before it",
     "longest_ms": "Longest cycle (ms)",
     "client_cpu_us": "Client CPU per cycle (µs)",
-    "cpu_ratio": "Client CPU relative to before the fault",
+    "cpu_ratio": "Ratio of client CPU during the fault to before it",
     "server_cpu_us": "Server CPU per cycle (µs)",
     "handoff_median_ms": "Median hand-off latency (ms)",
     "handoff_p99_ms": "p99 hand-off latency (ms)",
@@ -41,7 +41,7 @@ COLUMNS: Final[dict[str, str]] = {
     "jain": "Fairness (Jain's index)",
     "sent": "Commands sent per cycle",
     "evalsha": "EVALSHA calls per cycle",
-    "calls": "Commands run per cycle, including those in scripts",
+    "calls": "Commands run per cycle, including those called by Lua scripts",
     "client_cpu_s_per_s": "Client CPU usage (cores)",
     "server_cpu_s_per_s": "Server CPU usage (cores)",
     "sent_per_s": "Commands per second for each waiter or lease",
@@ -50,9 +50,9 @@ COLUMNS: Final[dict[str, str]] = {
     "lag_max_no_gc_ms": "Maximum event loop lag excluding GC (ms)",
     "resident_kb": "Resident memory per lease (kB)",
     "traced_kb": "Python memory per lease (kB, from tracemalloc)",
-    "keys_bytes": "Key memory per lock or waiter (bytes)",
+    "keys_bytes": "Memory used by Redis keys per lock or waiter (bytes)",
     "server_bytes": "Server memory per lock or waiter, including buffers (bytes)",
-    "published_to_nodes": "Messages between nodes per cycle",
+    "published_to_nodes": "Pub/Sub messages between cluster nodes per cycle",
     "connections": "Connections",
     "lost": "Lost leases",
     "overlaps": "Mutual exclusion violations",
@@ -63,7 +63,7 @@ NODE_COLUMNS: Final = {
     "server_cpu_us": "Server CPU per cycle (µs)",
     "evalsha": "EVALSHA calls per cycle",
     "published": "PUBLISH calls per cycle",
-    "net_out_bytes": "Bytes sent per cycle",
+    "net_out_bytes": "Bytes sent by the node per cycle",
 }
 CLUSTER_NODES: Final = 3
 BEGIN_MARKER: Final = "<!-- report: python -m benchmarks page -->"
@@ -279,7 +279,11 @@ def _render_cluster_table(
 ) -> Iterator[str]:
     """Yield a table of the cost per cycle on each cluster node, if the scenario has a cluster."""
     if any("node0_evalsha" in _get_metric_names(results, scenario, client) for client in clients):
-        header = ("Client", "Node", *NODE_COLUMNS.values())
+        header = ("Client", "Redis Cluster node", *NODE_COLUMNS.values())
+        yield (
+            "The next table shows the load on each node of the cluster. All keys of the lock are "
+            "stored on node 1, so that node runs every lock operation."
+        )
         yield format_table(header, _format_node_cells(results, scenario, clients))
 
 
@@ -290,8 +294,9 @@ def _format_node_cells(
         for node in range(CLUSTER_NODES):
             names = [f"node{node}_{metric}" for metric in NODE_COLUMNS]
             summaries = (results.summarize(scenario, client, name) for name in names)
-            role = "stores the lock" if node == 0 else "other node"
-            yield (CLIENTS[client].label, role, *map(_format_median_and_range, summaries))
+            role = "stores the lock" if node == 0 else "does not store the lock"
+            node_label = f"Node {node + 1} ({role})"
+            yield (CLIENTS[client].label, node_label, *map(_format_median_and_range, summaries))
 
 
 def _describe_failures(results: BenchmarkResults, scenario: str) -> Iterator[str]:
