@@ -85,7 +85,7 @@ _CLOSE_TIMEOUT_S: Final = SCOPE_EXIT_TIMEOUT_S + 1.0
 class LockClient:
     """A client that creates distributed locks and manages their connections.
 
-    Pass a redis-py client to use Redis or Valkey. The client uses two connections per server,
+    Pass a redis-py client to use Redis or Valkey. The `LockClient` uses two connections per server,
     however many locks it has. Use `from_url` for PostgreSQL, etcd or ZooKeeper, and `quorum` for
     Redlock. Where a method's documentation gives a number of round trips, that number is for Redis.
 
@@ -535,7 +535,7 @@ class LockClient:
             TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: The backend is etcd or ZooKeeper.
         """
-        # Each instance in a partition group holds a read lock, which lets the group count them.
+        # Each member of a partition group holds a read lock, so that the members can be counted.
         self._factory.check_feature_supported(Feature.READ_WRITE, "partition()")
         group = PartitionGroup(
             self._get_or_create_runtime,
@@ -837,7 +837,7 @@ class LockClient:
         return runtime
 
     def _detach_from_closed_loop(self, runtime: ClientRuntime) -> None:
-        """Discard the runtime if its event loop is closed. Otherwise, raise `RuntimeError`."""
+        """Discard another event loop's runtime. Raise `RuntimeError` if that loop is still open."""
         if not runtime.loop.is_closed():
             raise RuntimeError(
                 "The LockClient is bound to a different event loop; "
@@ -900,8 +900,8 @@ def _make_backend_factory(redis: Redis | RedisCluster | BackendFactory) -> Backe
     if isinstance(redis, BackendFactory):
         return redis
     # Import the Redis backend only when it is needed, because redis-py takes half a second to load.
-    # Do not postpone the import until the first request: it reads the Lua scripts from disk, which
-    # would block the event loop.
+    # Do not postpone the import until the first request. The import reads the Lua scripts from
+    # disk, which would block the event loop.
     from ._backends.redis.factory import RedisFactory
 
     return RedisFactory(redis)

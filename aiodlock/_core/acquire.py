@@ -53,10 +53,11 @@ MAX_OUTAGE_S: Final = 30.0
 # one outage per `_OUTAGE_LOG_INTERVAL_S`, however many waiters it has.
 OUTAGE_LOG_DELAY_S: Final = 5.0
 _OUTAGE_LOG_INTERVAL_S: Final = 60.0
-# The maximum poll interval while waiting to run a `LockClient.run` job. Frequent polling is needed
-# because the server sends no notification when the next run becomes due.
+# The maximum poll interval while waiting to run a `LockClient.run` job. The server sends no
+# notification when the next run becomes due, so the waiter polls at least once per second.
 _STANDBY_POLL_INTERVAL_S: Final = 0.9
-# The server reports TTLs in whole milliseconds, so a key can last slightly longer than reported.
+# The server reports TTLs in whole milliseconds, so a lease can last slightly longer than reported.
+# Wait this much longer than the reported TTL before polling, so that the lease has really expired.
 _EXPIRY_SLACK_S: Final = 0.002
 
 
@@ -365,7 +366,7 @@ class QueuedAcquireLoop(AcquireLoop):
         refused = self._last_refusal
         # The server sends no notification when a lease expires, so the first waiter in the queue
         # polls at the expiry time. Waiters for a `LockClient.run` job also poll then, whatever
-        # their position, because a poll by any waiter makes the server notify the first one.
+        # their position, because any waiter's poll makes the server notify the first waiter.
         if refused and refused.ttl_left is not None and (refused.queue_position == 0 or is_standby):
             delay = min(delay, refused.ttl_left + _EXPIRY_SLACK_S)
         return delay
@@ -398,7 +399,8 @@ class RetryAcquireLoop(AcquireLoop):
 
     async def _clean_up_failed_attempt(self) -> None:
         """Unlock the nodes that the last attempt locked, and create a new owner token."""
-        # Errors can be ignored here. If a node does not respond, its key expires after the TTL.
+        # Errors can be ignored here. If a node does not respond, the lock on that node expires
+        # after the TTL.
         timeout = min(
             self._options.request_timeout, max(LAST_ATTEMPT_TIMEOUT_S, self._deadline - clock.now())
         )
@@ -452,7 +454,7 @@ def log_long_wait(name: str, refused: Refused, waited_s: float) -> bool:
 
 
 def _format_holder_for_message(holder: str) -> str:
-    """Return `holder`, with a note if it is the `aiodlock run` parent of this process."""
+    """Return `holder`, and say so if it is the `aiodlock run` command that started this process."""
     is_parent_process = holder in os.environ.get("AIODLOCK_HOLDERS", "").split()
     return f"the parent `aiodlock run` process {holder}" if is_parent_process else holder
 

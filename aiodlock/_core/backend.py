@@ -49,9 +49,9 @@ class Acquisition(Generic[StateT]):
         is_shared: Whether the lock can have several holders at once.
         is_downgraded: Whether this was a write lock that has been downgraded to a read lock.
         release_pending: Whether the release timed out and is being retried in the background.
-        handed_over: The acquisition that represents the ticket, once `Lease.hand_over` has been
-            called. The server may have stored the ticket even if that call failed, so a release
-            must remove the ticket too.
+        handed_over: The acquisition that represents the hand-over ticket, once `Lease.hand_over`
+            has been called. The server may have stored the ticket even if that call failed, so a
+            release must remove the ticket too.
         was_sent: Whether an acquire request was sent. With Redlock, it must have been sent to a
             majority of the nodes.
         needs_release: Whether the server may have a lease or queue entry to clean up. This includes
@@ -113,7 +113,7 @@ class Granted(NamedTuple):
 
 
 class Refused(NamedTuple):
-    """An attempt that found the lock unavailable.
+    """The response to an attempt that found the lock unavailable.
 
     Attributes:
         value: The value stored for the current holder.
@@ -251,7 +251,7 @@ class LockSnapshot(NamedTuple):
 
 
 def make_wrong_type_error(name: str) -> WrongLockTypeError:
-    """Build the error for a key that holds other data or a different type of lock."""
+    """Build the error for a lock whose key holds other data or a different type of lock."""
     return WrongLockTypeError(
         f"The key for lock {name!r} holds other data or a different type of lock; use another name",
         name=name,
@@ -417,7 +417,7 @@ class Backend(ABC, Generic[StateT]):
     async def force_release(
         self, name: str, token: str, *, is_shared: bool, timeout: float
     ) -> Released:
-        """Forcibly remove a holder or waiter, without notifying the client that it belongs to.
+        """Forcibly remove a holder or waiter, without notifying its client.
 
         `token` is the owner token to remove. To remove a cooldown or a lock that another library
         created, pass the whole stored value as `token`. A failed request is not retried after this

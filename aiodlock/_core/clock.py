@@ -9,8 +9,8 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 MIN_TTL_S: Final = 0.01
-# Redis scripts use Lua, whose numbers are double-precision floats. This limit (1e15 ms) is low
-# enough that the server can add the current time to a TTL without losing precision.
+# Redis scripts use Lua, whose numbers represent integers exactly only up to about 9e15. A TTL of
+# 1e12 s is 1e15 ms, so the server can add the current time to it without losing precision.
 MAX_TTL_S: Final = 1e12
 MIN_WAITER_TTL_S: Final = 1.0
 MAX_WAITER_TTL_S: Final = 6.0

@@ -1,7 +1,7 @@
 """LeaseController, which extends and releases one lease and reports its loss.
 
 A lease ends when it expires, the server refuses to extend it, the user releases it, or the client
-closes. The first of these events decides whether the final state is "lost" or "released". There is
+closes. Whichever happens first decides whether the final state is "lost" or "released". There is
 one exception: if a release finds that the lease was already gone, the state can change to "lost".
 
 `ClientRuntime` keeps a controller until there is nothing left to remove from the server. The user's
@@ -87,7 +87,7 @@ class RuntimeForController(Protocol):
 class LeaseController:
     """Manages one lease, from its acquisition until it is released or lost."""
 
-    # These fields rarely change, so their defaults are stored on the class to save memory.
+    # Most instances keep these defaults, so they are stored on the class to save memory.
     is_finished = False
     """Whether the lease has ended and needs no further cleanup."""
     has_waited = False
@@ -591,7 +591,7 @@ class LeaseController:
             if watchdog_task is not None and not watchdog_task.done():
                 await asyncio.wait((watchdog_task,))
             return released
-        # Also retry if access was denied, because logins can fail briefly during server
+        # Also retry if access was denied, because authentication can fail briefly during server
         # maintenance.
         except (TransientError, NotAllowedError):
             retry_release_in_background(

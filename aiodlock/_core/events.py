@@ -116,7 +116,7 @@ class Observer:
         """Called when an acquisition ends without acquiring the lock."""
 
     def extended(self, event: LockEvent) -> None:
-        """Called when the lease is extended. If the lease was at risk, it is now safe again."""
+        """Called when the lease is extended. A lease that was "at_risk" is now "held" again."""
 
     def at_risk(self, event: LockEvent) -> None:
         """Called when an extension fails and the lease becomes at risk.

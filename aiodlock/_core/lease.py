@@ -229,8 +229,8 @@ class Lease:
                 lock.
 
         Returns:
-            The ticket, a string of at most 1000 characters that is safe in JSON and URLs. Anyone
-            who has it can adopt the lock, so keep it out of logs.
+            The ticket, a string of at most 1000 characters that needs no escaping in JSON or URLs.
+            Anyone who has it can adopt the lock, so keep it out of logs.
 
         Raises:
             LeaseLostError: The lease has expired, or another client holds the lock.

@@ -188,14 +188,15 @@ class Lock:
 
         This is an administrative operation. The holder is not notified, and discovers the loss at
         its next extension. Makes one round trip to read the lock, plus one per holder removed. If
-        the call is cancelled or raises `ServerUnreachable`, the lock may or may not be broken.
+        the call is cancelled or raises `ServerUnreachable`, the lock may or may not have been
+        released.
 
         Args:
-            fencing_token: Break only the lease with this fencing token. By default, break the
+            fencing_token: Remove only the lease with this fencing token. By default, remove the
                 lease of every holder that `inspect` reports.
 
         Returns:
-            Whether a matching lease existed and was broken.
+            Whether a matching lease existed and was removed.
 
         Raises:
             ServerUnreachable: The server did not respond within `request_timeout`.
@@ -243,9 +244,9 @@ class Lock:
 
     async def _break_lease(self, current_value: str) -> bool:
         parsed = tokens.parse_lock_value(current_value)
-        # A lock that `hold_at_least` keeps after release has a placeholder owner token, which the
-        # client reuses. For such a lock, compare the whole value rather than the token, so that a
-        # delayed request cannot delete a newer value.
+        # A lock that is in cooldown after its release has a placeholder owner token, which is the
+        # same for all of a client's cooldowns. For such a lock, compare the whole value rather than
+        # the token, so that a delayed request cannot delete a later cooldown.
         token = (
             parsed.owner_token
             if parsed and not tokens.is_cooldown(current_value)

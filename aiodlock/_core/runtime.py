@@ -178,8 +178,8 @@ class ClientRuntime:
         for controller in controllers:
             if controller.is_finished:
                 continue
-            # Warn only about leases that are still in an `async with` block. The other remaining
-            # leases failed to be released, which has already been logged.
+            # Warn only about leases that are still in an `async with` block. Any other lease is
+            # unfinished because its release failed, and that failure has already been logged.
             if controller.scopes:
                 _log.warning(
                     "The client was closed, but lock %r stays held until its TTL expires",

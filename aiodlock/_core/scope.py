@@ -225,8 +225,8 @@ def _report_losses_and_failed_releases(
 ) -> None:
     """Report lost leases and failed releases.
 
-    If the block raised `error`, add them to it as notes. Otherwise, log the failed releases and
-    raise `LeaseLostError` if any lease was lost.
+    If the block raised `error`, add a note to `error` for each loss and each failed release.
+    Otherwise, log the failed releases and raise `LeaseLostError` if any lease was lost.
     """
     for controller, failure in zip(controllers, failures, strict=True):
         if error is not None:

@@ -207,7 +207,7 @@ class HandOverTicket(NamedTuple):
     value: str
 
     def __str__(self) -> str:
-        """Return the ticket as a string that is safe to use in JSON and URLs."""
+        """Return the ticket as a string that needs no escaping in JSON or URLs."""
         packed = base64.urlsafe_b64encode(f"{self.value} {self.name}".encode())
         return packed.decode().rstrip("=")
 
@@ -258,7 +258,7 @@ class HandOverTicket(NamedTuple):
 def is_ticket(value: str) -> bool:
     """Return whether a stored value is a ticket from `hand_over` that is not yet adopted."""
     owner_token, _, fencing_token = value.rpartition("/")
-    # The owner token of a cooldown ends in ":0" and contains no secret. Reject it, or anyone could
-    # forge a ticket for a lock that is in cooldown.
+    # A lock in cooldown has a placeholder owner token that ends in ":0" and contains no secret.
+    # Reject such a token. Otherwise, anyone could forge a ticket for that lock.
     is_secret = parse_lock_value(value) is not None and not owner_token.endswith(":0")
     return is_secret and fencing_token.startswith("0") and fencing_token != "0"

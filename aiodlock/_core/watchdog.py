@@ -31,8 +31,8 @@ from .tasks import cancel_and_wait
 
 _RETRY_FIRST_S: Final = 0.02
 _RETRY_MAX_S: Final = 1.0
-# Wait this long before scheduling a lease's next extension. Most leases are released sooner, so
-# they never need to be scheduled.
+# Wait this long before scheduling a lease's next extension. Most leases are released within this
+# time, which saves the cost of scheduling an extension for them.
 _SCHEDULING_DELAY_S: Final = 0.1
 _FAILURES: Final = (LockError, TransientError)
 
@@ -160,8 +160,8 @@ class Watchdog:
         deadline_timer = self._loop.call_later(remaining, watch_deadlines, context=Context())
         # Limit the request to half of the remaining time, to leave time for a retry.
         child = self._create_task(self._extend(batch, remaining / 2), "aiodlock watchdog batch")
-        # Use a callback instead of a `finally` block in the child task. The block would not run if
-        # the task were cancelled before it started.
+        # Reschedule any leases that got no result. Use a callback, because a `finally` block in the
+        # child task would not run if the task were cancelled before it started.
         child.add_done_callback(reschedule_unanswered)
         return child
 
@@ -228,8 +228,8 @@ class Watchdog:
         task, self._task = self._task, None
         if task is None or self._loop.is_closed():
             return None
-        # Do not cancel the task twice. A second cancellation would interrupt it while it waits for
-        # its child tasks to exit.
+        # Other code may already have cancelled the watchdog task. A second cancellation would
+        # interrupt the task while it waits for its child tasks to exit.
         if not task.cancelling():
             task.cancel()
         return task
@@ -257,7 +257,10 @@ class Watchdog:
         self._schedule(controller, clock.compute_due_tick(self._loop.time(), delay))
 
     def _schedule_retry(self, controller: LeaseController) -> None:
-        """Schedule a retry with exponential backoff, capped at a quarter of the time left."""
+        """Schedule a retry of a failed extension, with exponential backoff.
+
+        The delay is at most a quarter of the lease's remaining time.
+        """
         failures = self._failures[controller] = self._failures.get(controller, 0) + 1
         backoff = clock.compute_backoff(failures, initial_s=_RETRY_FIRST_S, max_s=_RETRY_MAX_S)
         tick = clock.compute_due_tick(self._loop.time(), min(backoff, controller.remaining / 4))
