@@ -103,9 +103,9 @@ class _PsycopgAdapter:
         # placeholder style that the user configured.
         async with AsyncCursor(self._connection, row_factory=tuple_row) as cursor:
             await cursor.execute(statement.encode(), parameters or None)
-            # Statements without parameters are always DDL statements here, so they return no rows.
-            # The cursor cannot tell us this, because in psycopg's pipeline mode it has no result
-            # until the first fetch.
+            # The only statements that we run without parameters are DDL, which returns no rows. We
+            # cannot ask the cursor whether there are rows, because in psycopg's pipeline mode it
+            # has no result until the first fetch.
             return await cursor.fetchone() if parameters else None
 
 

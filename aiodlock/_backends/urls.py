@@ -1,7 +1,8 @@
 """Parse URLs with several hosts, such as `scheme://user:password@a:1,b:2/path?x=y`.
 
-Error messages include no part of the URL except its scheme. If the password contains special
-characters that were not percent-encoded, pieces of it can be parsed as the host, path or query.
+Error messages include no part of the URL except its scheme, because any other part could leak the
+password. If the password contains special characters that were not percent-encoded, pieces of it
+can be parsed as the host, path or query.
 """
 
 from __future__ import annotations

@@ -83,7 +83,8 @@ class _LocalWaiters:
     def can_skip_listing(self, contender: EtcdContender, max_age_s: float) -> bool:
         """Return whether `contender` can poll without listing the queue.
 
-        That is the case if it is far from the front, or behind another waiter of this client.
+        That is the case if `contender` is far from the front of the queue, or behind another of
+        this client's waiters.
         """
         if self.must_wait_locally(contender) or contender.is_far_from_head(max_age_s):
             return True
@@ -135,8 +136,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             for promoted_token in itertools.islice(
                 contenders, _MAX_QUEUED_WAITERS - 1, _MAX_QUEUED_WAITERS
             ):
-                # This waiter is now among the first `_MAX_QUEUED_WAITERS`, so wake it to create its
-                # key in etcd.
+                # A waiter has left, so this waiter is now among the first `_MAX_QUEUED_WAITERS`.
+                # Wake it so that it creates its key in etcd.
                 self._waiters[promoted_token].wake()
 
     async def acquire(
@@ -168,9 +169,9 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             acquisition.needs_release = acquisition.was_sent = contender.needs_release
             raise
         except TransientError:
-            # The last attempt has a short timeout, which may not be enough to join the queue. If
-            # etcd recently reported that the lock is held, return that result instead of reporting
-            # etcd as unavailable.
+            # The final attempt before the caller stops waiting has a short timeout, which may not
+            # be enough to join the queue. If etcd recently reported that the lock is held, return
+            # that result instead of reporting etcd as unavailable.
             if (
                 local_waiters.last_refusal
                 and timeout <= LAST_ATTEMPT_TIMEOUT_S

@@ -124,7 +124,7 @@ class EtcdGateway:
 
     @property
     def _member_timeout_s(self) -> float:
-        """The timeout for one etcd server, which leaves enough time to try a second server."""
+        """The timeout for one etcd server, short enough to leave time for a second server."""
         return self._request_timeout / min(2, len(self._members))
 
     async def _check_version(self) -> None:
@@ -217,8 +217,8 @@ class EtcdGateway:
                 ) as response:
                     yield response
                 return
-            # Also fail over on cancellation, which is how the caller's timeout interrupts a
-            # request.
+            # Catch BaseException to fail over on cancellation too, which is how the caller's
+            # timeout interrupts a request.
             except BaseException as error:
                 # Do not fail over when an established watch ends, because healthy servers also end
                 # watches.

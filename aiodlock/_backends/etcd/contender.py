@@ -221,7 +221,8 @@ class EtcdContender:
     async def release(self, cooldown_until: float | None) -> Released:
         """Release the lock by deleting the key.
 
-        If `cooldown_until` is in the future, the key is kept until then to block the lock.
+        If `cooldown_until` is in the future, the key is kept until then, so that nobody can acquire
+        the lock during the cooldown.
         """
         self.is_abandoned = True
         self._release_count += 1
@@ -247,8 +248,8 @@ class EtcdContender:
     async def break_lock(self) -> Released:
         """Delete the key of the holder or waiter whose owner token is `self.token`.
 
-        This is used to break another client's lock. If the lock is in cooldown, its key has a
-        different token (see `make_cooldown_token()`), and `self.token` must match that one.
+        This is used to force-release another client's lock. If the lock is in cooldown, its key has
+        a different token (see `make_cooldown_token()`), and `self.token` must match that one.
         """
         oldest = parse_entries(await self._gateway.request("kv/range", self._holder_query))
         was_retried = self._release_count > 0
@@ -291,8 +292,8 @@ class EtcdContender:
     async def _renew_key(self, ttl: float, valid_until: float) -> bool:
         """Make the key last until `valid_until`. Return False if the key no longer exists.
 
-        The key must not last much longer than that, because it would keep the lock blocked if the
-        holder crashed.
+        The key must not last much longer than `valid_until`. Otherwise, the lock would stay
+        unavailable for too long if the holder crashed.
         """
         lease = self.lease
         if lease is not None and (

@@ -81,8 +81,8 @@ async def _probe_member(
             with contextlib.suppress(NotAllowedError):
                 members = (await gateway.request("cluster/member/list", {}))["members"]
                 voters = sum(not member.get("isLearner") for member in members)
-                # Read the alarms from the status. The dedicated request for listing alarms triggers
-                # a bug in old etcd versions (etcd#14419).
+                # Read the alarms from the response to a status request. The dedicated request for
+                # listing alarms triggers a bug in old etcd versions (etcd#14419).
                 alarms = (await gateway.request("maintenance/status", {})).get("errors", [])
     except TimeoutError:
         raise TransientError(f"{address}: no response within {timeout:g} s") from None

@@ -35,7 +35,7 @@ class LockEntry(NamedTuple):
 
     @property
     def is_cooldown(self) -> bool:
-        """Whether the lock was released, and the key now only blocks it until a cooldown ends."""
+        """Whether this key belongs to a released lock and remains only to enforce a cooldown."""
         return bool(_COOLDOWN_PATTERN.fullmatch(self.payload))
 
     @property

@@ -1,7 +1,7 @@
 """Send HTTP requests to etcd servers using aiohttp.
 
 aiohttp automatically retries only idempotent HTTP methods. Every request that changes a lock is a
-POST, so it is never sent twice.
+POST, so aiohttp never sends it twice.
 
 This module adds two features that failover needs. It records whether a failed request may have been
 sent, and it can close all connections to one server.

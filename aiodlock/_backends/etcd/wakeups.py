@@ -100,7 +100,8 @@ class DeletionWatcher:
 
     async def _run(self) -> None:
         try:
-            # Errors can be ignored here, because waiters keep polling and their polls report them.
+            # Errors can be ignored here. Waiters keep polling, so their own requests will report
+            # any lasting problem with etcd.
             with contextlib.suppress(TransientError, LockError, TimeoutError):
                 async with asyncio.timeout(None) as self._timeout:
                     self._start_response_timeout()
@@ -113,7 +114,8 @@ class DeletionWatcher:
         for contender, wake in waiters.values() if was_subscribed else ():
             contender.predecessors = []
             wake()
-        # Delay the next attempt to watch. A new watch starts only after this task has finished.
+        # Back off before the watch is restarted. Sleeping here is enough, because a new watch
+        # starts only after this task has finished.
         await asyncio.sleep(_RETRY_DELAY_S)
 
     async def _read_stream(self) -> None:

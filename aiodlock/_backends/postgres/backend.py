@@ -215,8 +215,8 @@ class PostgresBackend(
     ) -> NotOwned | None:
         acquisition, state = lease.acquisition, lease.acquisition.get_backend_state()
         # This request ends the lease, so count it as a release until its response arrives. If the
-        # response is lost, a later `release()` may find the lease gone. The count tells that call
-        # that this client may have ended the lease itself.
+        # response is lost, a later `release()` may find the lease gone. The count then shows that
+        # this client may have ended the lease itself.
         state.release_count += 1
         reply = await self._request_with_retry(
             lambda: self._build_lease_call(lease, operation, duration_ms, payload), timeout
@@ -316,10 +316,10 @@ class PostgresBackend(
 
     @property
     def is_subscribed(self) -> bool:
-        # Notifications do not work behind a connection pooler, so waiters poll frequently. If there
-        # are many waiters, their polls delay the waiter at the front of the queue. To avoid that,
-        # report an active subscription, which makes the waiters poll less often. `HeadWaiterPoller`
-        # still wakes the first waiter frequently.
+        # Notifications do not work behind a connection pooler, so waiters poll frequently. If their
+        # polls do not fit in one batch, they delay the waiter at the front of the queue. To avoid
+        # that, pretend that the subscription is active, which makes the waiters poll less often.
+        # `HeadWaiterPoller` still wakes the first waiter frequently.
         return self._batcher.is_subscribed or (
             self._batcher.is_pooled and len(self._waiters) > MAX_BATCH_SIZE
         )

@@ -102,8 +102,9 @@ class AcquisitionCall(ProcedureCall):
 class AcquireCall(AcquisitionCall):
     """A call that acquires a lock.
 
-    If the call gets no reply, it may have been delayed. It can then still reach the server after
-    the client has released the lock.
+    A call that gets no reply may only be delayed, and could reach the server after the client has
+    released the lock. Unanswered calls are therefore counted, so that `ReleaseCall` knows when to
+    store a tombstone.
     """
 
     sent_at = 0.0

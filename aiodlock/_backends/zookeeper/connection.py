@@ -1,8 +1,8 @@
 """A ZooKeeper session, which owns ephemeral znodes and survives reconnects.
 
-If the leader hears nothing from a session for the session timeout, it expires the session and
-deletes its znodes. The client sends pings from the event loop. If the event loop is blocked, the
-session therefore expires and its locks are freed, just as a lease would expire.
+If the ZooKeeper leader hears nothing from a session for the session timeout, it expires the session
+and deletes its znodes. The client sends pings from the event loop. If the event loop is blocked,
+the session therefore expires and its locks are freed, just as a lease would expire.
 
 A reply to a ping does not prove that the leader knows about the ping, because the client may be
 connected to a follower. A follower answers pings even when it is cut off from the leader, and it
@@ -36,8 +36,9 @@ from .protocol import RequestDeniedError, ZooKeeperConnection
 # The remaining two thirds are the maximum TTL of a lease.
 _PING_LAG_RATIO, _LEASE_RATIO = 1 / 4, 2 / 3
 # The ratios for a session whose timeout the server has capped at `maxSessionTimeout`. That timeout
-# is much longer than `tickTime`, so a smaller part of it is enough to allow for the delay until the
-# leader learns of a ping.
+# is much longer than `tickTime`, so one eighth of it is enough to allow for the delay until the
+# ZooKeeper leader learns of a ping. The maximum TTL of a lease is then three quarters of the
+# timeout.
 _CAPPED_PING_LAG_RATIO, _CAPPED_LEASE_RATIO = 1 / 8, 3 / 4
 _PINGS_PER_TIMEOUT: Final = 16
 _MAX_TIMEOUT_MS: Final = 0x7FFFFFFF
@@ -243,7 +244,7 @@ class ZooKeeperSession:
             reply.read_bytes(reply.read_int())
         )
         self.timeout_ms = min(timeout_ms, self.timeout_ms or timeout_ms)
-        # Unlike a ping, a successful handshake is known to have reached the leader.
+        # Unlike a ping, a successful handshake is known to have reached the ZooKeeper leader.
         self._confirmed_at = sent_at
         self._pings.clear()
 

@@ -30,9 +30,9 @@ from .lock_queue import LockQueue, LockZnode, parse_znode
 from .protocol import RequestDeniedError, ZooKeeperConnection
 
 _RETRY_DELAY_S: Final = 0.5
-# ZooKeeper's sequence numbers overflow at 2**31. A client that gets a number above this limit
-# deletes its znode again, so the queue eventually empties. The lock's parent znode is then
-# recreated, which resets the numbers.
+# ZooKeeper's sequence numbers overflow at 2**31. If a new znode has a number above this limit, the
+# client deletes that znode immediately, so the queue eventually empties. The lock's parent znode is
+# then recreated, which resets the numbers.
 _MAX_SEQUENCE: Final = 2_000_000_000
 
 
@@ -92,7 +92,7 @@ class ZooKeeperContender:
         ttl_ms: int,
         waiter_ttl_ms: int,
     ) -> Granted | Refused:
-        """Make one attempt to acquire the lock. The request timeout limits its duration."""
+        """Make one attempt to acquire the lock. The caller must apply the request timeout."""
         async with self._mutex:
             if self._delete_was_sent:
                 await self._delete_znode()
@@ -126,7 +126,7 @@ class ZooKeeperContender:
             is None
         ):
             return NotOwned(await _fetch_holder(queue, connection))
-        # The lease expired on the client during the request, and the znode is being deleted.
+        # The client's expiry timer fired during the request and has started to delete the znode.
         if self._znode is None:
             return NotOwned(None)
         if not self.is_abandoned:
@@ -315,8 +315,9 @@ class ZooKeeperContender:
             # The parent path given in the URL may not exist yet, so create any missing parts of it.
             parts = queue.path.split("/")
             for path in ("/".join(parts[:depth]) for depth in range(2, len(parts))):
-                # Only create the znode if it is missing. The ZooKeeper user may not have permission
-                # to create znodes this high in the tree.
+                # Check whether this ancestor exists before creating it. If the ZooKeeper user may
+                # not create znodes at this level, a create request fails even for an existing
+                # znode.
                 if not await connection.request(protocol.pack_exists(path)):
                     await connection.request(create(path, protocol.PERSISTENT))
         return None
@@ -324,8 +325,9 @@ class ZooKeeperContender:
     async def _find_znode_after_lost_reply(
         self, queue: LockQueue, connection: ZooKeeperConnection
     ) -> None:
-        # An earlier request, sent through another server, may not be committed yet. Send a write
-        # first, which makes the server wait for earlier requests before it lists the queue.
+        # The request that got no reply may have been sent to another server before the client
+        # reconnected, and may not be committed yet. Send a write first, which makes the server wait
+        # for earlier requests before it lists the queue.
         connection.request(protocol.pack_set_empty_data(queue.path))
         await queue.refresh(connection)
         self._znode = next(

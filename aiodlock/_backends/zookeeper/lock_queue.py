@@ -24,7 +24,7 @@ from .connection import ZooKeeperSession
 from .protocol import ReplyReader, ZooKeeperConnection
 
 _ZNODE_PATTERN: Final = re.compile(r"(.+)\|([0-9]{1,10})\|[0-9]+\|(-?[0-9]{1,10})")
-# The cached queue expires after this many seconds multiplied by its length. Longer queues are
+# The cached queue stays valid for this many seconds per znode in the queue. Longer queues are
 # therefore refreshed less often, which keeps the load on the server constant.
 _MAX_AGE_PER_ZNODE_S: Final = 0.001
 _MAX_LISTED_WAITERS: Final = 1000

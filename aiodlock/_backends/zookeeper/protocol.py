@@ -47,7 +47,8 @@ _DENIED_MESSAGES: Final = {
     -125: "the path's quota has been exceeded",
 }
 # This limit is large enough for a list of 500,000 znode names. It also catches connections to other
-# kinds of server, such as HTTP. Text that is misread as a 4-byte message length exceeds the limit.
+# kinds of server, such as HTTP. If the first four bytes of a text response are read as a message
+# length, the result exceeds the limit.
 _MAX_MESSAGE_BYTES: Final = 1 << 27
 # The read timeout is checked at least this often, in case `read_timeout_s` has been reduced.
 _TIMEOUT_CHECK_INTERVAL_S: Final = 0.25

@@ -96,8 +96,8 @@ BEGIN
     WHILE _call[1] NOT IN ('inspect', 'names') LOOP
       SELECT * INTO _row FROM aiodlock_lease WHERE name = _call[2] AND seat = '' FOR NO KEY UPDATE;
       EXIT WHEN FOUND;
-      -- Initialize the waiter count from the queue. The queue may not be empty if someone deleted
-      -- the row manually.
+      -- Initialize the waiter count from the queue. The queue can already have entries if someone
+      -- deleted the lock's main row manually.
       INSERT INTO aiodlock_lease (name, purge_at, waiters, kind)
       SELECT _call[2], aiodlock_v1_tomorrow(), count(*), coalesce(min(aiodlock_v1_kind(token)), '')
       FROM aiodlock_waiter WHERE name = _call[2]
@@ -122,7 +122,8 @@ BEGIN
         WHEN 'hand_over' THEN aiodlock_v1_hand_over(_row, _call[3], _call[5]::int8, _call[7])
         WHEN 'keep' THEN aiodlock_v1_keep(_row, _call[3], _call[5]::int8, _call[7])
         WHEN 'inspect' THEN aiodlock_v1_inspect(_call[2], _call[7] IS NOT NULL)
-        -- Keys end with a closing brace. Remove it to get the prefix to search for.
+        -- The client encodes the prefix like a full lock name, which ends with a closing brace.
+        -- Remove the brace to get the prefix to search for.
         WHEN 'names' THEN aiodlock_v1_names(left(_call[2], -1))
       END;
       _must_last := true;
@@ -165,8 +166,9 @@ BEGIN
   END IF;
   PERFORM pg_try_advisory_xact_lock_shared(aiodlock_v1_guard_id(_name, _seat));
   -- If the client's machine dies, the row stays locked until the server notices, which takes two
-  -- hours by default. Change the TCP settings for this transaction to reduce that to 30 s. Settings
-  -- that are already stricter are left unchanged.
+  -- hours by default. Change the TCP settings for this transaction to reduce that to 30 s (10 s of
+  -- idle time, followed by four keepalive probes at 5 s intervals). Settings that are already
+  -- stricter are left unchanged.
   PERFORM set_config(setting, most::text, true)
   FROM (VALUES ('tcp_keepalives_idle', 10), ('tcp_keepalives_interval', 5),
                ('tcp_keepalives_count', 4), ('tcp_user_timeout', 30000)) limits (setting, most)

@@ -3,7 +3,7 @@ DECLARE
   _original_path text := current_setting('search_path');
 BEGIN
 
--- Several processes may run this script at the same time, so make them take turns.
+-- Several processes may run this script at the same time, so serialize them with an advisory lock.
 PERFORM pg_advisory_xact_lock(hashtextextended('aiodlock', 0));
 
 -- If the tables already exist in a schema on the search path, use that schema. Creating a second
