@@ -58,7 +58,7 @@ class _ArgumentParser(argparse.ArgumentParser):
     """An argument parser that exits with code 64 on a usage error.
 
     argparse normally exits with code 2, which would be ambiguous. `doctor` uses 2 to report a
-    dangerous finding, and `run` passes on the exit code of the user's command.
+    finding with the severity `danger`, and `run` passes on the exit code of the user's command.
     """
 
     def error(self, message: str) -> NoReturn:
@@ -96,6 +96,6 @@ def _replace_closed_std_streams() -> None:
 
 
 def _discard_stdout() -> None:
-    # Python flushes stdout again at exit. Redirect stdout to /dev/null, so that this flush does not
-    # fail and print a second error.
+    # A write to stdout may have failed, and Python flushes stdout again at exit. Redirect stdout to
+    # /dev/null, so that this flush does not fail and print a second error.
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

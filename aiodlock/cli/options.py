@@ -41,9 +41,10 @@ _URL_SEPARATOR: Final = re.compile(r"[\s,]+(?=[\w+]+://)|\s+")
 
 
 class HelpFormatter(argparse.RawDescriptionHelpFormatter):
-    """A help formatter that preserves paragraphs and shows each option's value only once.
+    """A help formatter that preserves paragraphs and shows each option's metavar only once.
 
-    For example, it prints `-w, --wait SECONDS`, which argparse does by default from Python 3.13.
+    For example, it prints `-w, --wait SECONDS` instead of `-w SECONDS, --wait SECONDS`. argparse
+    does this by default in Python 3.13 and later.
     """
 
     def _format_action_invocation(self, action: argparse.Action) -> str:

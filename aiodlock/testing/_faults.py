@@ -118,8 +118,8 @@ async def server_unreachable(locks: LockClient, seconds: float = 0.0) -> AsyncIt
 
     The client behaves as if the outage had already lasted for `seconds`. A lease that would have
     expired in that time is lost immediately, with the reason `UNREACHABLE`. The remaining leases
-    are marked as at risk and expire `seconds` earlier. They are extended again when the block ends.
-    The simulated time does not count toward any `wait_timeout`.
+    are marked as at risk and expire `seconds` earlier. The client resumes extending them when the
+    block ends. The simulated time does not count toward any `wait_timeout`.
 
     Args:
         locks: The client that the code under test uses. Other clients can still reach the server.
@@ -181,8 +181,9 @@ async def _revoke_leases(
 ) -> None:
     """Mark leases as lost and remove them from the backend, without cancelling their holders.
 
-    `acquire_loops` are the client's pending acquisitions. Those that are waiting for one of these
-    locks are removed from the queue first, so that the same client does not get the lock again.
+    `acquire_loops` are the client's pending acquisitions. Any acquisition that is waiting for one
+    of the affected locks is removed from the wait queue first. Otherwise, the release could hand
+    the lock straight back to the same client.
     """
     lock_names = {controller.name for controller in controllers}
     acquisitions = [

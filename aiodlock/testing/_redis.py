@@ -182,7 +182,7 @@ class LockServer:
             )
 
     def _wait_ready(self) -> bool:
-        """Block until the server responds. Return False if another process took its port."""
+        """Block until the server responds. Return False if its port was already in use."""
         deadline = time.monotonic() + START_TIMEOUT_S
         while not self._is_ready():
             if self.process.poll() is not None:

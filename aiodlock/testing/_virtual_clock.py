@@ -20,8 +20,8 @@ import anyio.to_thread
 
 from aiodlock._core import clock
 
-# Advance the clock by at least this much in each iteration of the event loop. Otherwise time would
-# never pass for code that polls with `sleep(0)`, and it would never reach its deadline.
+# Advance the clock by at least this much in each iteration of the event loop. Otherwise, code that
+# polls with `sleep(0)` would keep the clock from advancing and never reach its deadline.
 _ITERATION_S: Final = 1e-6
 # How often the clock is updated while it runs at real speed.
 _REAL_STEP_S: Final = 0.01

@@ -76,7 +76,7 @@ def _run(args: argparse.Namespace) -> int:
 
 
 def _select_leases(report: LockReport, args: argparse.Namespace) -> tuple[HolderRecord, ...]:
-    """Return the leases to break: all of them, or the one selected by `--fencing-token`."""
+    """Return the leases to force-release: all, or the one selected by `--fencing-token`."""
     if args.fencing_token is None:
         return report.snapshot.holders
     return tuple(

@@ -72,7 +72,7 @@ class LockReport:
 
     @property
     def longest_wait(self) -> float | None:
-        """The wait time in seconds of the first unexpired waiter, or None if no one is waiting."""
+        """How many seconds the first unexpired waiter has waited, or None if there is none."""
         return next((waiter.waited for waiter in self.snapshot.queue if waiter.ttl_left > 0), None)
 
     @property
@@ -464,7 +464,8 @@ def summarize_partition_group(
             holder = format_holder(report.snapshot.holders[0])
             items_by_holder.setdefault(holder, []).append(report.name.removeprefix(item_prefix))
     count, quotas = sum(map(len, items_by_holder.values())), dict.fromkeys(items_by_holder, 0)
-    for rank, member in enumerate(members):  # A client may join a group more than once.
+    # A client may join a group more than once, so add up the quotas of all its memberships.
+    for rank, member in enumerate(members):
         quotas[member] += compute_quota(count, len(members), rank)
     return [
         PartitionAssignment(

@@ -87,8 +87,8 @@ class AdminClient:
 
     @property
     def _timeout(self) -> float:
-        # A single URL may refer to a Redis Cluster. Allow twice the timeout in that case, because
-        # the client may spend one full timeout asking an unresponsive node for the slot map.
+        # Double the timeout if there is only one URL, because it may refer to a Redis Cluster. A
+        # cluster client may spend one full timeout asking an unresponsive node for the slot map.
         return REQUEST_TIMEOUT_S if len(self.addresses) > 1 else 2 * REQUEST_TIMEOUT_S
 
     @contextmanager

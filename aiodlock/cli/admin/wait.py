@@ -149,7 +149,7 @@ class _LockPoller:
         return report
 
     def _report_progress(self, report: LockReport) -> None:
-        """Print the lock's initial state, and log each later change of holder at INFO level."""
+        """Print the lock's state on the first call. After that, log when the holder changes."""
         owner = report.snapshot.holders[0].owner_token if report.snapshot.holders else ""
         if self._reported_owner is None:
             print_status(

@@ -28,7 +28,7 @@ SQL_LOCK_NAMES: Final = ("INSERT, no expiry", "expiry, plain DELETE", "aiodlock"
 def make_lock_factory(
     name: str, url: str, prefix: str
 ) -> Callable[[], AbstractAsyncContextManager[Lease | None]]:
-    """Return a factory for the lock `name`. Use it as `async with factory(): ...`.
+    """Return a factory for one of the demo's locks. Use it as `async with factory(): ...`.
 
     `name` selects the implementation, and must be in `LOCK_DESCRIPTIONS` or `SQL_LOCK_NAMES`.
     """

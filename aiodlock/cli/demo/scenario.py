@@ -136,8 +136,9 @@ def _run_scenario(
             max(1, int(seconds / _OBSERVATION_S) - 1),
             _make_timeout_predicate(seconds + _PHASE_TIMEOUT_S),
         )
-        # On a busy machine, the planned rounds may not be enough to show how the lock behaves. In
-        # that case, keep running rounds until the result is clear or the timeout expires.
+        # Each round gives one worker a job that outlasts the TTL. On a busy machine, the planned
+        # rounds may not be enough to show how the lock behaves. In that case, keep running rounds
+        # until the result is clear or the timeout expires.
         while planned_rounds > 0 or not (
             _is_result_conclusive(lock, pool.history) or has_timed_out()
         ):
@@ -212,7 +213,8 @@ class _WorkerPool:
         self._workers[index][0].join()
         with suppress(CommandError):
             self._read_messages(index)
-        if index in self._holders:  # The worker died mid-job, so its end time is unknown.
+        # If the worker died during a job, the job's end time is unknown. Use its start time.
+        if index in self._holders:
             self._record_release(index, self._holders[index][0])
 
     def _read_messages(self, index: int) -> None:

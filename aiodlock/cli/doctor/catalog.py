@@ -47,7 +47,7 @@ class FindingKind:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of a check. `address` is empty if it concerns a Redlock quorum as a whole."""
+    """The result of a check. `address` is empty for a finding about a whole Redlock quorum."""
 
     kind: FindingKind
     text: str
@@ -57,7 +57,7 @@ class Finding:
 def build_findings(
     observations: Iterable[DiagnosticResult], default_address: str = ""
 ) -> list[Finding]:
-    """Convert a backend's observations to findings.
+    """Convert a backend's raw check results (`observations`) to findings.
 
     `default_address` is used for observations that do not specify a server.
     """

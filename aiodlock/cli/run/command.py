@@ -247,7 +247,7 @@ def _parse_command(args: argparse.Namespace) -> list[str]:
 def _build_periodic_job_runner(
     client: LockClient, args: argparse.Namespace
 ) -> functools.partial[Coroutine[Any, Any, None]]:
-    """Return a partial of `client.run` that takes the function to run periodically."""
+    """Return `client.run` with all arguments bound except the function to run periodically."""
     incompatible = (args.wait, args.hold_at_least, args.permits)
     if any(option is not None for option in incompatible) or args.reader or args.writer:
         raise ValueError(

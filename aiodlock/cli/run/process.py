@@ -179,7 +179,7 @@ class ChildProcess:
         """Send SIGKILL to the command and its process group, which includes the monitor."""
         self._is_monitored = False
         if not self.exit_status.done():
-            # This fails if the command runs as another user (sudo).
+            # Killing the command fails if it runs as another user, for example through sudo.
             with contextlib.suppress(OSError):
                 kill_command(self._pid)
         os.killpg(self._pgid, signal.SIGKILL)
@@ -187,8 +187,8 @@ class ChildProcess:
     def _send_signal(self, signum: Signals) -> None:
         """Send a signal to the command's process group.
 
-        Signals in `PROCESS_ONLY_SIGNALS` are meant for the command alone, so they bypass the
-        monitor's process group.
+        Signals in `PROCESS_ONLY_SIGNALS` are not sent to the process group that the command shares
+        with the monitor, because they are meant for the command alone.
         """
         # A suspended process cannot handle SIGTERM or SIGHUP until it is resumed. Follow these
         # signals with SIGCONT, as shells and init systems do.
@@ -216,7 +216,7 @@ class ChildProcess:
             code = os.waitstatus_to_exitcode(status)
             self.exit_status.set_result(code if code >= 0 else 128 - code)
         elif self._is_monitored:
-            # WNOWAIT checks whether the monitor has exited without reaping it. The monitor's PID
+            # Check whether the monitor has exited, but do not reap it (WNOWAIT). The monitor's PID
             # must not be reused yet, because it is also the ID of the command's process group.
             wait_flags = os.WEXITED | os.WNOHANG | os.WNOWAIT
             if os.waitid(os.P_PID, self._pgid, wait_flags):

@@ -18,8 +18,8 @@ SHUTDOWN_SIGNALS: Final = (Signals.SIGHUP, Signals.SIGINT, Signals.SIGQUIT, Sign
 # These signals terminate a process by default. If `aiodlock run` receives one while it is waiting
 # for the lock, it stops waiting and exits.
 FATAL_SIGNALS: Final = (*SHUTDOWN_SIGNALS, *PROCESS_ONLY_SIGNALS)
-# SIGCHLD reports that the command has exited or stopped. SIGCONT means that the command should be
-# resumed.
+# SIGCHLD reports that the command has exited or been suspended. SIGCONT means that the command
+# should be resumed.
 CHILD_STATE_SIGNALS: Final = (Signals.SIGCHLD, Signals.SIGCONT)
 
 
@@ -137,7 +137,7 @@ def is_interactive() -> bool:
 
 
 def interrupt_process_group() -> None:
-    """Send SIGINT to this process group, so that Ctrl-C also stops the calling shell script.
+    """Send SIGINT to this process's group, so that Ctrl-C also stops the calling shell script.
 
     The terminal sends SIGINT only to the foreground process group, which belongs to the command. A
     script that started `aiodlock run` would otherwise not notice Ctrl-C.

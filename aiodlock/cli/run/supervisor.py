@@ -31,8 +31,8 @@ from aiodlock.cli.run.signals import FATAL_SIGNALS, SignalHandler
 # failed extension before SIGTERM is sent.
 _MAX_GRACE_S: Final = 5.0
 _GRACE_RATIO: Final = 1 / 3
-# SIGKILL is sent when this fraction of the grace period remains, so that it takes effect before the
-# lease expires.
+# SIGKILL is sent when this fraction of the grace period remains, so that the command is dead before
+# the lease expires.
 _KILL_RESERVE_RATIO: Final = 0.1
 # The maximum time between SIGTERM and SIGKILL if the lease is already lost. It is short because
 # another client may already hold the lock.
@@ -77,7 +77,7 @@ async def run_periodically(
 
     Args:
         client: The client, which is closed afterwards.
-        job: A partial of `client.run` that takes the function to run periodically.
+        job: `client.run` with all arguments bound except the function to run periodically.
         command: The program and its arguments.
 
     Raises:
@@ -95,8 +95,8 @@ async def run_periodically(
             status = await _run_command(command, lease, signal_handler)
             if signal_handler.shutdown_signal is not None:
                 stop(signal_handler.shutdown_signal)
-                # Returning would mark this run as completed, even though the signal interrupted the
-                # command. Wait here until `stop()` cancels this task.
+                # If the command failed, the signal probably interrupted it. Returning would mark
+                # this run as completed, so wait until the cancellation from `stop()` arrives.
                 if status != 0:
                     await asyncio.get_running_loop().create_future()
             elif status != 0:

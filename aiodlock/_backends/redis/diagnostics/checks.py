@@ -30,7 +30,8 @@ MAX_CLOCK_OFFSET_S: Final = 1.0
 # If the clock offset changes by more than this during the checks, the clock has jumped. Gradual
 # adjustment by NTP cannot move a clock this far in so short a time.
 _CLOCK_STEP_THRESHOLD_S: Final = 0.1
-# A healthy replica contacts its primary every second, so its lag stays well below this limit.
+# A healthy replica contacts its primary every second, so its lag is normally at most 1 s. This
+# limit leaves room for brief delays.
 _MAX_REPLICA_LAG_S: Final = 5.0
 _WARNING_RATIO: Final = 0.9
 _SLOWLOG_WINDOW_S: Final = 3600.0
@@ -233,7 +234,8 @@ def _check_clock(facts: ServerFacts) -> _CheckResults:
         direction = "ahead of" if offset_s > 0 else "behind"
         yield "clock-offset", f"{abs(offset_s):.1f} s {direction} the local clock"
     else:
-        # The offset is only known to within the measurement error, so report the larger of the two.
+        # An offset that is smaller than the measurement error is meaningless. In that case, report
+        # the measurement error instead.
         yield (
             "clock",
             f"within {format_seconds(max(abs(offset_s), uncertainty_s))} of the local clock",

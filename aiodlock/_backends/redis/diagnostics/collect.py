@@ -40,7 +40,7 @@ from .facts import (
     parse_replicas,
 )
 
-# Each measurement ends when it has the maximum number of samples given below, or after
+# Sampling stops when it reaches the corresponding limit below, or after
 # `_SAMPLING_TIMEOUT_S`.
 _MAX_LATENCY_SAMPLES: Final = 30
 _MAX_CLOCK_SAMPLES: Final = 5  # The sample with the shortest round trip is used.
@@ -213,7 +213,7 @@ async def _collect_sentinel_count(probe: ProbeConnection) -> None:
 
 
 async def measure_clock_offset(probe: ProbeConnection) -> ClockOffset | None:
-    """Estimate the server's clock offset from the fastest of several `TIME` requests."""
+    """Estimate the server's clock offset, using the fastest of several `TIME` requests."""
     readings: list[ClockOffset] = []
     deadline = time.monotonic() + _SAMPLING_TIMEOUT_S
     while len(readings) < _MAX_CLOCK_SAMPLES and time.monotonic() < deadline:

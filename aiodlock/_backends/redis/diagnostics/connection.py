@@ -1,6 +1,7 @@
 """The connection through which `aiodlock doctor` queries a server.
 
-It returns replies without redis-py's usual parsing, and limits the total time spent on the server.
+It returns replies without redis-py's usual parsing, and limits the total time spent checking the
+server.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ from .facts import ServerFacts, format_server_error
 PROBE_TIMEOUT_S: Final = 15.0
 """The time limit for checking one server.
 
-No command is started after this time. A command that is already running may take up to one more
-request timeout.
+No command is started after this time. A command that is already running can exceed the limit by up
+to `request_timeout`.
 """
 
 
@@ -105,7 +106,7 @@ class ProbeConnection:
         return replies
 
     async def aclose(self) -> None:
-        """Close both connections, ignoring errors."""
+        """Close the command connection and the Pub/Sub connection, ignoring errors."""
         for redis in (self.redis, self.subscriber):
             with contextlib.suppress(RedisError, OSError):
                 await redis.aclose()
@@ -128,7 +129,8 @@ def _create_probe_client(url: str, request_timeout: float, **credentials: None) 
         **NO_DRIVER_INFO_OPTIONS,
         **credentials,
     )
-    # Disable reply parsing, because redis-py would convert some IDs to numbers.
+    # Disable reply parsing, because redis-py would convert an ID in `INFO`, such as `run_id`, to a
+    # number if the ID happens to look like one.
     redis.response_callbacks.clear()
     return redis
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from .connection import ProbeConnection
 
-# The COUNT argument for SCAN. With this value, each call blocks the server for about 0.1 ms.
+# The COUNT argument for SCAN. With this value, each SCAN call blocks the server for about 0.1 ms.
 _SCAN_COUNT: Final = 500
 _MAX_SCAN_CALLS: Final = 2000
 _SCAN_TIMEOUT_S: Final = 3.0
@@ -126,7 +126,7 @@ async def _find_foreign_locks(
 
 
 async def _is_abandoned_queue(probe: ProbeConnection, queue: str) -> bool:
-    """Return whether the lock is free and all waiters in `queue` have expired."""
+    """Return whether all waiters in `queue` have expired and the queue's lock is free."""
     lock = queue.removesuffix(":queue")
     exists, waiters, server_time = await probe.execute_many(
         ("EXISTS", lock), ("ZRANGE", queue, 0, _MAX_WAITERS - 1), ("TIME",)

@@ -31,8 +31,8 @@ _CANDIDATE_KEY_COUNT: Final = 256
 # The test key has a TTL, so that it expires if the process exits before deleting it.
 _PROBE_KEY_TTL_MS: Final = 5000
 
-# These commands change nothing when the key does not exist. The XX option makes SET and ZADD update
-# only existing entries.
+# These commands run on a test key that does not exist, so they change nothing. The XX option makes
+# SET and ZADD update only existing entries.
 _REQUIRED_COMMANDS: Final[tuple[tuple[str, ...], ...]] = (
     ("EXISTS", "key"),
     ("GET", "key"),
@@ -52,7 +52,7 @@ _REQUIRED_COMMANDS: Final[tuple[tuple[str, ...], ...]] = (
     ("EVAL", _INSPECT_SCRIPT.source, *_INSPECT_ARGS),
     ("EVALSHA", _INSPECT_SHA, *_INSPECT_ARGS),
 )
-# ASKING must come last, because it affects the next command.
+# ASKING must come last, because it changes how the node handles the command that follows it.
 _CLUSTER_COMMANDS: Final = (("CLUSTER", "SLOTS"), ("COMMAND", "COUNT"), ("ASKING",))
 
 
