@@ -54,8 +54,8 @@ _log = logging.getLogger("aiodlock")
 # other clients, and extending 100 leases takes about 0.5 ms.
 _MAX_EXTEND_BATCH: Final = 100
 # The maximum number of failed releases to remember. A waiter whose release failed may still be
-# queued on the server. If it is granted the lock later, the client must retry the release. This
-# limit is enough for an outage of about a minute.
+# queued on the server. If it is granted the lock later, the client must retry the release. When the
+# limit is reached, the oldest failed release is forgotten.
 _MAX_UNCONFIRMED_RELEASES: Final = 1000
 
 
@@ -97,8 +97,8 @@ class RedisBackend(
         # The tasks that are currently acquiring a lock, by owner token.
         self._waiters: dict[str, Waiter] = {}
         self._subscribed_tokens: set[str] = set()
-        # The owner tokens of notified waiters. A token is removed when its waiter's next attempt to
-        # acquire the lock fails.
+        # The owner tokens of the waiters that were woken by a notification. A token is removed if
+        # its waiter then fails to acquire the lock, or stops waiting.
         self._notified_tokens: set[str] = set()
         self._unconfirmed_releases: dict[str, Acquisition[AcquisitionState]] = {}
         self._background = BackgroundTasks()
@@ -164,7 +164,7 @@ class RedisBackend(
                 )
         elif reply[3] and token in self._waiters and token not in self._notified_tokens:
             # The lock had already been handed off to this waiter, but no notification arrived. The
-            # Pub/Sub connection may be broken.
+            # Pub/Sub connection may have failed without an error.
             self._subscriber.check_health()
         return result
 
@@ -215,8 +215,9 @@ class RedisBackend(
             )
         except TransientError:
             # The caller may still be queued on the server and be granted the lock later, so
-            # remember to release it again. That is unnecessary if no acquire request was sent. It
-            # is unsafe with a cooldown, which a second release could end early.
+            # remember to release it again. A second release is unnecessary if no acquire request
+            # was sent. It is also skipped if there is a cooldown, because it could end the cooldown
+            # early.
             if cooldown_until is None and acquisition.was_sent:
                 self._remember_failed_release(acquisition)
             raise
@@ -267,8 +268,8 @@ class RedisBackend(
     ) -> NotOwned | None:
         state = self._context.get_or_create_state(lease.acquisition)
         # This request ends the lease, so count it as a release until its reply arrives. If the
-        # reply is lost, a later release that finds the lease gone can attribute that to this
-        # request.
+        # reply is lost, a later release may find that the lease is gone. The count then shows that
+        # this request may have removed the lease.
         state.release_count += 1
         try:
             is_owned, current_value = await self._executor.execute(call, timeout, retry=True)
@@ -327,7 +328,10 @@ class RedisBackend(
         await self._router.aclose()
 
     def _remember_failed_release(self, acquisition: Acquisition[AcquisitionState]) -> None:
-        """Remember a failed release, so that it can be retried if the lock is granted later."""
+        """Remember a waiter whose release failed, which may have left it in the server's queue.
+
+        If the server later grants the lock to that waiter, the client retries the release.
+        """
         self._unconfirmed_releases[acquisition.token] = acquisition
         if len(self._unconfirmed_releases) > _MAX_UNCONFIRMED_RELEASES:
             del self._unconfirmed_releases[next(iter(self._unconfirmed_releases))]

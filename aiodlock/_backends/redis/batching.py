@@ -102,12 +102,12 @@ class ExtendBatcher:
             error = failure
         results: dict[int, tuple[int, Any] | LockError | TransientError] = {**call.results}
         # An error on one key must not cause the other leases to be lost. If a lease has no result
-        # yet, retry it individually.
+        # yet, extend it in a separate call.
         cause = None if error is None else error.__cause__
         if len(leases) > 1 and (error is None or isinstance(cause, ResponseError)):
             if isinstance(cause, ClusterCrossSlotError):
-                # A plain Redis client is connected to a cluster node, which rejects calls with keys
-                # in different hash slots. Stop batching.
+                # A redis-py client without cluster support is connected to a cluster node, which
+                # rejects calls with keys in different hash slots. Stop batching.
                 self.max_batch = 1
             indexes = call.pending_indexes
             pending_leases = [leases[index] for index in indexes]

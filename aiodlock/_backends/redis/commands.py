@@ -52,8 +52,8 @@ SHARED_DISCARD: Final = LuaScript("shared_discard")
 # must then repeat the call.
 CLEANUP_INCOMPLETE: Final = -2
 
-# An acquire or release request contains the number of keys, four keys and four arguments. A request
-# for a shared lock has one more key.
+# An acquire or release request contains the key count (1 item), the keys (4) and the script's
+# arguments (4). A request for a shared lock has one more key.
 _BASE_ARG_COUNT: Final = 1 + 4 + 4
 _REFUSAL_TYPES: Final = (int, bytes, int, int, int)
 _PACKED_FLAGS: Final = {False: pack_bulk("0"), True: pack_bulk("1")}
@@ -127,8 +127,8 @@ class AcquireCall(ScriptCall):
 
     The call is safe to repeat. However, a request that is delayed in the network could acquire the
     lock after the caller has released it. The call therefore records which connections have an
-    unanswered request. The release uses this to leave a marker (a tombstone) that makes the server
-    reject the late request.
+    unanswered request. The release call uses that record to decide whether to leave a marker (a
+    tombstone) that makes the server reject the late request.
     """
 
     acquires_lock = True
@@ -327,7 +327,7 @@ def is_valid_shared_release_reply(reply: list[Any]) -> bool:
 
 
 def wake_listed_waiters(context: ClientContext, reply: Any) -> None:
-    """Wake the local waiters whose owner tokens are listed in `reply`."""
+    """Wake this client's waiters whose owner tokens are listed in `reply`."""
     if isinstance(reply, list):
         for value in reply[1:]:
             context.on_release(1, decode_text(value))
@@ -364,7 +364,7 @@ def _pack_ttls(ttl_ms: int, waiter_ttl_ms: int) -> bytes:
 SHARED_EXTEND: Final = LuaScript("shared_extend")
 SHARED_CONFIRM: Final = LuaScript("shared_confirm")
 
-# A downgrade request contains the number of keys, five keys and four arguments.
+# A downgrade request contains the key count (1 item), the keys (5) and the script's arguments (4).
 _DOWNGRADE_ARG_COUNT: Final = 1 + 5 + 4
 
 

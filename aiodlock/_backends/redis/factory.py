@@ -388,8 +388,9 @@ async def _is_cluster_node(redis: Redis) -> bool:
     try:
         await redis.execute_command("CLUSTER", "SLOTS")  # type: ignore[no-untyped-call]
     except ResponseError:
-        # Either the server is not a cluster node, or the user may not run this command. Treat it as
-        # a single server. If that is wrong, the next request will report an error.
+        # Either the server is not a cluster node, or the Redis user is not allowed to run this
+        # command. Treat it as a single server. If that is wrong, the next request will report an
+        # error.
         return False
     except Exception as error:
         translated = translate_error(error, "a lock")

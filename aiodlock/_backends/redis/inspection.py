@@ -211,7 +211,7 @@ def build_scan_pattern(prefix: str, pattern: str) -> str:
 
 @dataclass(slots=True)
 class _NameScan:
-    """Collects matching lock names from several nodes, stopping once it has more than `limit`."""
+    """Collects matching lock names from several nodes, until it has more than `limit` names."""
 
     prefix: str
     pattern: str

@@ -118,8 +118,8 @@ class ClusterRouter:
 
     def report_node_failure(self, key: str) -> None:
         # Refresh the slot map now instead of waiting for a redirect. A primary that is cut off from
-        # the rest of the cluster keeps its client connections open, but never learns that it was
-        # replaced and so never redirects them.
+        # the rest of the cluster keeps its client connections open. It never learns that it was
+        # replaced, so it never redirects its clients.
         self._mark_node_failed(self.get_node_name(key))
         if not self._is_closed:
             self._start_refresh()

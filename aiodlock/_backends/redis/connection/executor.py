@@ -40,11 +40,12 @@ from .router import ConnectionRouter
 
 _RETRY_DELAY_S: Final = 0.05
 # The maximum number of calls that may wait to borrow a connection from the pool. Only one call
-# borrows at a time, so calls beyond this limit would time out while waiting.
+# borrows at a time, so a longer queue would only make calls time out while waiting.
 _MAX_BORROWERS: Final = 100
 _SKIPPED_ERROR: Final = TransientError("the request is no longer needed")
-# The permission check is always sent with EVAL, to verify that the user may run that command. Other
-# scripts normally use EVALSHA, but they need EVAL whenever the server has lost its script cache.
+# The permission check is always sent with EVAL, to verify that the Redis user may run that command.
+# Other scripts normally use EVALSHA, but they need EVAL whenever the server has lost its script
+# cache.
 _PROBE: Final = LuaScript("probe", use_eval=True)
 
 

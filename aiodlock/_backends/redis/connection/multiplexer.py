@@ -31,9 +31,9 @@ from .transport import StreamTransport, get_raw_transport
 # If a timer is late by more than this, assume that the event loop was blocked.
 _LOOP_STALL_S: Final = 0.05
 _TIMER_RESOLUTION_S: Final = 0.005
-# Write the buffered requests as soon as there are this many, so that the server can start on them
-# before the event loop iteration ends. We measured batch sizes from 8 to 100, and 32 gave the best
-# throughput with both 100 and 1000 concurrent tasks.
+# Write the buffered requests as soon as there are this many, so that the server can start
+# processing them before the event loop iteration ends. We measured batch sizes from 8 to 100, and
+# 32 gave the best throughput with both 100 and 1000 concurrent tasks.
 _WRITE_BATCH_SIZE: Final = 32
 _NOT_ENOUGH_DATA: Final = object()
 
@@ -57,7 +57,7 @@ class Multiplexer(asyncio.Protocol):
         # The error that closed the connection, if the cause was an error reply or a malformed
         # reply.
         self.fatal_error: Exception | None = None
-        # True once the user's permissions have been checked on this server.
+        # True once the Redis user's permissions have been checked on this server.
         self.permissions_verified = False
         # True if the connection may be dead: a request has waited too long, and the server has not
         # replied to anything since that request was sent.
@@ -247,7 +247,8 @@ class Multiplexer(asyncio.Protocol):
         """Schedule the next timeout check for `when`, replacing any check already scheduled."""
         if self._timer is not None:
             self._timer.cancel()
-        # Store the due time, because uvloop's timer handle cannot report a time in the past.
+        # Store the due time, because uvloop's timer handle does not report it if it was already in
+        # the past when the timer was created.
         self._timer_due_at = when
         self._timer = self._loop.call_at(when, self._on_timer)
 
@@ -299,8 +300,8 @@ def _requires_reconnect(reply: Exception) -> bool:
     """Return whether the error means that this connection can no longer be used."""
     if isinstance(reply, AuthenticationError | ReadOnlyError) or not is_error_reply(reply):
         return True
-    # A cluster node that was demoted from primary to replica returns this error if the connection
-    # allows reads from replicas.
+    # A cluster node that was demoted from primary to replica returns a "non local key" error if the
+    # connection allows reads from replicas.
     return "non local key" in str(reply)
 
 

@@ -33,8 +33,8 @@ from ...._core.tasks import get_running_loop_or_none
 _log = logging.getLogger("aiodlock")
 _connection_ids = itertools.count(1)  # IDs are never reused within a process.
 
-# Matches the errors that Redis returns if the user may not run a script, or may not run a command
-# inside a script. Redis 6.2 words these errors differently from later versions.
+# Matches the errors that Redis returns if the Redis user is not allowed to run a script, or a
+# command inside a script. Redis 6.2 words these errors differently from later versions.
 _DENIED_PATTERN: Final = re.compile(
     r"NOPERM|ACL failure|user executing the script can't|unknown command|no permissions"
 )
@@ -150,8 +150,9 @@ class BorrowedConnection:
             # redis-py before 6.2 mistakes push messages for replies, even during login. The
             # caller's timeout limits how long this loop runs.
             while not _is_resp2_hello_reply(reply := await self.read()):
-                # Treat any error as fatal to the connection. If the error came from a partly read
-                # push message, the start of the next reply cannot be found.
+                # Treat any error as fatal to the connection. The error may come from a RESP3 push
+                # message that was only partly read, in which case the client cannot find the start
+                # of the next reply.
                 if isinstance(reply, Exception):
                     raise (
                         reply
@@ -239,14 +240,17 @@ class ScriptCall:
     name: str
     """The lock name, for error messages."""
     key: str
-    """The key that determines which node receives the call."""
+    """The Redis key that determines which cluster node receives the call."""
     can_hedge = True
     """Whether the call may be repeated on a second connection if the first is unresponsive.
 
     Such a duplicate is called a hedged request.
     """
     acquires_lock = False
-    """Whether the call can acquire a lock. Such a call requires a prior permission check."""
+    """Whether the call can acquire a lock.
+
+    Before sending such a call, the client checks the Redis user's permissions.
+    """
 
     # The remaining attributes describe the current attempt. The multiplexer sets them.
     future: asyncio.Future[Any] | None = None
@@ -260,7 +264,10 @@ class ScriptCall:
     deadline = 0.0
 
     def copy_for_retry(self) -> Self:
-        """Return a copy of this call to retry with, because the original may still be pending."""
+        """Return a copy of this call for a retry.
+
+        The original cannot be reused, because it may still be waiting for its reply.
+        """
         copied = copy.copy(self)
         copied.uses_eval, copied.fallback, copied.on_overdue = False, None, None
         return copied

@@ -23,8 +23,9 @@ _log = logging.getLogger("aiodlock")
 
 _MIN_RETRY_DELAY_S: Final = 0.05
 _MAX_RETRY_DELAY_S: Final = 5.0
-# The cap on the backoff steps when the client resubscribes on purpose rather than after a failure.
-# Two steps keep the delay to at most 0.2 s, which allows about 5 connections per second.
+# When the client resubscribes on purpose, the failure count that determines the backoff delay is
+# lowered to this value. Closing the old connection adds one to the count, so the delay is at most
+# 0.2 s (`_MIN_RETRY_DELAY_S` doubled twice).
 _MAX_RESUBSCRIBE_BACKOFF_STEPS: Final = 2
 # Let other tasks run after this many messages. Any client can publish to the channel, so a flood of
 # messages could otherwise block the event loop.

@@ -146,9 +146,9 @@ class PrimaryRouter:
         The error is returned instead of raised, because there may be no caller left to retrieve it
         from this task.
 
-        After a failed attempt, this method backs off before reconnecting. One delay applies to all
-        callers, so that thousands of waiters do not flood a restarting server with connection
-        attempts.
+        After a failed attempt, this method backs off before reconnecting. All callers share the
+        same backoff delay, so that thousands of waiters do not flood a restarting server with
+        connection attempts.
         """
         try:
             if self._failure_count:

@@ -41,10 +41,12 @@ _QUERY_TIMEOUT_S: Final = 2.0
 _TICK_S: Final = 0.02
 # How long the primary's address is trusted after a check with the Sentinels. The documentation
 # promises that a failover is noticed within 2 s, so this value must be lower than that. It must
-# also exceed the time for two timed-out checks plus the interval between them.
+# also exceed 1.5 s, which is the time for two checks that time out (0.5 s each) plus the polling
+# interval between them (0.5 s).
 _MAX_CHECK_AGE_S: Final = 1.75
 # How long to remember the last report from a Sentinel that has become unreachable. If only a
-# minority of the Sentinels is reachable, a remembered report can override what they report.
+# minority of the Sentinels is reachable, a remembered report can override the reports of that
+# minority.
 _REPORT_TTL_S: Final = 60.0
 _PRIMARY_REPLACED_MESSAGE: Final = "the Sentinels reported a new primary"
 
@@ -112,7 +114,10 @@ class SentinelMonitor:
         self._has_warned = False
 
     def is_fresh_at(self, instant: float) -> bool:
-        """Return whether the last check is less than `_MAX_CHECK_AGE_S` old at time `instant`."""
+        """Return whether the primary's address can still be trusted at time `instant`.
+
+        The address is trusted for `_MAX_CHECK_AGE_S` after the last completed check started.
+        """
         return instant - self._checked_at < _MAX_CHECK_AGE_S
 
     def is_primary(self, connection: Connection) -> bool:
@@ -160,7 +165,7 @@ class SentinelMonitor:
             raise RedisConnectionError(_PRIMARY_REPLACED_MESSAGE)
 
     async def aclose(self) -> None:
-        """Cancel the running check and queries."""
+        """Cancel the running check of the primary's address, and all queries to Sentinels."""
         await cancel_and_wait(self._check_task, *self._queries.values())
 
     async def _check_primary(self) -> None:
@@ -221,8 +226,8 @@ class SentinelMonitor:
                 "SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._service
             )
             state |= {"ip": decode_text(host), "port": int(port)}
-        # redis-py ignores a primary that is marked as down, so clear those flags. The client must
-        # stop using the old primary even if the new one is down.
+        # redis-py ignores a primary that is marked as down, so clear the two "down" flags. After a
+        # failover, the client must stop using the old primary even if the new one is down.
         state |= {"is_sdown": False, "is_odown": False}
         # Pass the saved reply through redis-py's own `discover_master`. This keeps the
         # `min_other_sentinels` and `force_master_ip` options working, as well as subclasses that

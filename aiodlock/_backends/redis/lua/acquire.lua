@@ -85,8 +85,9 @@ end
 -- ahead of it. Scripts block the server, so stop after 50 removals and return the next waiter even
 -- if that waiter has expired too.
 --
--- Reset a waiter's deadline to 6000 ms from now if the deadline is missing (Redis evicted the key)
--- or is further away than that (the server's clock was set back).
+-- Reset a waiter's deadline to 6000 ms from now (the maximum TTL of a queue entry) if the deadline
+-- is missing (Redis evicted the `alive` key) or is further away than that (the server's clock was
+-- set back).
 local function first_live_waiter()
   for n = 0, 50 do
     local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]
@@ -118,8 +119,9 @@ local function purge_stale_entries()
   end
 end
 
--- Give the `alive` key a TTL of at least 12 s. Never shorten the TTL, because the key may also hold
--- tombstones (markers of released acquisitions), which must last for 60 s.
+-- Give the `alive` key a TTL of at least 12 s, twice the maximum TTL of a queue entry. Never
+-- shorten the TTL, because the key may also hold tombstones (markers of released acquisitions),
+-- which must last for 60 s.
 local function extend_alive_ttl()
   if redis.call('PTTL', KEYS[4]) < 12000 then
     redis.call('PEXPIRE', KEYS[4], 12000)

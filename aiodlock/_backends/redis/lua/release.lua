@@ -31,8 +31,8 @@ if ARGV[2] == '0' and redis.call('EXISTS', KEYS[3], KEYS[4]) == 0 then
   return type_error or {value and 0 or 2, value}
 end
 
--- If one of the other keys has the wrong type, release the lock anyway. Skip the hand-off, because
--- no client can join the queue in that state.
+-- If a key other than the lock key has the wrong Redis type, release the lock anyway. Skip the
+-- hand-off, because no client can join the queue in that state.
 local last_fencing_token = redis.pcall('GET', KEYS[2])
 for _, reply in ipairs({last_fencing_token, redis.pcall('ZSCORE', KEYS[3], token),
                         redis.pcall('ZSCORE', KEYS[4], token)}) do
@@ -57,7 +57,7 @@ if ARGV[2] == '1' then
     redis.call('PEXPIRE', KEYS[4], 60000)
   end
 end
--- Stop here if the key belongs to someone else. If the lock is already free, continue with the
+-- Stop here if the lock key belongs to someone else. If the lock is already free, continue with the
 -- hand-off: the caller may have been the first waiter, and the next waiter must be told that its
 -- turn has come.
 if not is_owned and (value or type_error) then
@@ -98,8 +98,8 @@ for _ = 1, 50 do
 end
 
 redis.call('DEL', KEYS[1])
--- If waiters remain, one of them must poll for the lock to be granted. Wake the newest waiter,
--- because it is the least likely to have crashed.
+-- The lock was not handed off. If waiters remain, the lock stays free until one of them polls. Wake
+-- the newest waiter, because it is the least likely to have crashed.
 local newest = redis.call('ZRANGE', KEYS[3], -1, -1)[1]
 if newest then
   local client_id = string.match(newest, '^[^:]*:([^:]*)')

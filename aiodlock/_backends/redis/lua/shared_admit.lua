@@ -84,8 +84,8 @@ local function has_room_for(member)
   if holder_count >= max_holders_for(member) then
     return false
   end
-  -- The limit came from the cache. If the holder that set this limit has since released the lock,
-  -- the real limit may be higher, so compute it again.
+  -- The limit on the number of holders came from the cache. If the holder that set this limit has
+  -- since released the lock, the real limit may be higher, so compute it again.
   if uses_cache and holder_count >= max_holders
     and not redis.call('ZSCORE', KEYS[1], strictest) then
     uses_cache = false
@@ -117,16 +117,16 @@ end
 
 local function set_waiter_deadline(member, deadline_ms)
   redis.call('ZADD', KEYS[4], string.format('%.0f', deadline_ms), member)
-  -- Never shorten the key's TTL, because the key may also hold tombstones (markers of released
-  -- acquisitions), which must last for 60 s.
+  -- Never shorten the TTL of the `alive` key, because the key may also hold tombstones (markers of
+  -- released acquisitions), which must last for 60 s.
   if redis.call('PTTL', KEYS[4]) < 12000 then
     redis.call('PEXPIRE', KEYS[4], 12000)
   end
 end
 
 -- Return the time in ms at which the waiter's queue entry expires. Reset that deadline to 6000 ms
--- from now if it is missing (Redis evicted the key) or is further away than that (the server's
--- clock was set back).
+-- from now (the maximum TTL of a queue entry) if it is missing (Redis evicted the `alive` key) or
+-- is further away than that (the server's clock was set back).
 local function get_waiter_deadline(member)
   local deadline_ms = tonumber(redis.call('ZSCORE', KEYS[4], member) or now_ms + 6001)
   if deadline_ms > now_ms + 6000 then
@@ -174,8 +174,8 @@ local function admit_waiters()
   is_truncated = true
 end
 
--- If this call reached its work limit, a waiter must poll to process the rest of the queue. Wake
--- the newest waiter, because it is the least likely to have crashed.
+-- If this call stopped early to avoid blocking the server, the rest of the queue is processed only
+-- when a waiter polls. Wake the newest waiter, because it is the least likely to have crashed.
 local function wake_newest_if_truncated()
   local newest = is_truncated and redis.call('ZRANGE', KEYS[3], -1, -1)[1]
   if newest then
@@ -193,7 +193,7 @@ local function commit_grants()
     for _, old_entry in ipairs(redis.call('ZRANGEBYSCORE', KEYS[5], '-inf', '(0')) do
       redis.call('ZREM', KEYS[5], old_entry)
     end
-    -- The cache is optional, so use pcall in case the server is out of memory.
+    -- Caching the holder limit is optional, so use pcall in case the server is out of memory.
     redis.pcall('ZADD', KEYS[5], string.format('%.0f', -last_fencing_token), '<' .. strictest)
   end
   if max_ttl_ms == 0 then

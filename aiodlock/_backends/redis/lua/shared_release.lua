@@ -27,8 +27,8 @@ end
 local expires_at_ms = redis.pcall('ZSCORE', KEYS[1], token)
 local was_owned = type(expires_at_ms) == 'string' and 1 or 0
 
--- If one of the other keys has the wrong type, release the lock anyway. Skip the hand-off, because
--- no client can join the queue in that state.
+-- If a key other than the lock key has the wrong Redis type, release the lock anyway. Skip the
+-- hand-off, because no client can join the queue in that state.
 local last_fencing_token = redis.pcall('GET', KEYS[2])
 local stored_fencing_str = redis.pcall('ZSCORE', KEYS[5], token)
 for _, reply in ipairs({last_fencing_token, stored_fencing_str,

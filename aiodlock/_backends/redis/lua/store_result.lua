@@ -1,8 +1,8 @@
 -- Cache the result of a `once` call, release the lock, and wake the waiters.
 --
 -- The script deletes the queue. Otherwise, a waiter would be handed the lock and would compute the
--- result again. Waiters that are not `once` calls still need the lock, and rejoin the queue at
--- their next poll.
+-- result again. Waiters that did not call `once` still need the lock, and rejoin the queue at their
+-- next poll.
 --
 -- KEYS[1]  lock (string)
 -- KEYS[2]  queue (zset)

@@ -70,10 +70,10 @@ _T = TypeVar("_T")
 # A node's reply, or the error if the request failed.
 _NodeReply: TypeAlias = "list[Any] | LockError | TransientError"
 
-# The time to wait before retrying a vote that failed.
+# The delay before retrying a voting round that failed.
 _RETRY_DELAY_S: Final = 0.05
-# A voting round normally uses half of the remaining timeout, to leave time for a retry. If fewer
-# than this many seconds remain, the round uses all of them.
+# A voting round normally uses half of the remaining timeout, to leave time for a retry. If the
+# remaining timeout is shorter than this, the round uses all of it.
 _MIN_SPLIT_TIMEOUT_S: Final = 0.3
 # The minimum timeout for the second round of an acquisition, which stores the fencing token. The
 # minimum applies even if the event loop was blocked and the first round used up all the time.
@@ -282,8 +282,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         # A node may report that it has no lease because an earlier attempt of this release has
         # already removed the lease.
         was_retried = was_released or any(released.was_retried for released in rejections)
-        # Report failure only if the replies prove that no majority had the lease. An undecided vote
-        # counts as success.
+        # Report failure only if the replies prove that fewer than a majority of the nodes had the
+        # lease. If the replies do not settle the question, report success.
         return Released(outcome != "no", current_value, was_retried)
 
     async def downgrade(
@@ -494,7 +494,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         """Send the quorum's fencing token to a node that granted the lock after voting ended.
 
         This replaces the fencing token that the node generated itself. The node can then count
-        toward the majority in later votes.
+        toward the majority when the lease is extended.
         """
         node_state, node = contender.node_states[index], self._nodes[index]
         if node_state.needs_release and contender.fencing_token and not contender.is_released:

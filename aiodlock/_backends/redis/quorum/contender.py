@@ -47,7 +47,8 @@ class NodeState:
         """Cancel the acquire request, so that it cannot be sent after the release.
 
         A request that was already sent may still reach the server. If the server answers it with a
-        NOSCRIPT error, the request is not sent again.
+        NOSCRIPT error, the client would normally send it again with the script's source. Cancelling
+        prevents that too.
         """
         if self.is_acquire_unsent:
             self.needs_release = False

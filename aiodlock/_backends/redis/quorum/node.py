@@ -110,7 +110,7 @@ class QuorumNode:
         return future
 
     async def aclose(self) -> None:
-        """Wait for pending requests to finish or time out, then release the connection."""
+        """Wait for pending requests to finish or time out, then close the connection."""
         while self._pending:
             await asyncio.wait([future for _, future in self._pending.values()])
         await self._router.aclose()
@@ -168,8 +168,8 @@ class QuorumNode:
         if is_caused_by_error_reply(reply):
             self._last_reply_at = now
         elif reply.__cause__ is None and now - requested_at < _UNRESPONSIVE_AFTER_S:
-            # The request had a very short timeout, so its failure does not show that the node is
-            # unhealthy.
+            # The request timed out in less than `_UNRESPONSIVE_AFTER_S`, because the caller's
+            # timeout was very short. That does not show that the node is unhealthy.
             return
         # Count several requests that fail at about the same time as one failure.
         if now >= self._retry_at:
@@ -182,5 +182,8 @@ class QuorumNode:
 
 
 def is_caused_by_error_reply(error: LockError | TransientError) -> bool:
-    """Return whether `error` came from a Redis error reply, so the request had no effect."""
+    """Return whether `error` came from a Redis error reply.
+
+    Such a reply means that the request had no effect on the server.
+    """
     return isinstance(error.__cause__, ResponseError)

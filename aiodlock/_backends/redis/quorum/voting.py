@@ -129,7 +129,7 @@ class VotingRound(Generic[_T]):
         return self.tally.outcome
 
     def get_replies(self, *, is_yes: bool) -> dict[int, _T]:
-        """Return the replies of the nodes that voted yes, or no if `is_yes` is false."""
+        """Return the replies of the nodes whose vote matches `is_yes`, by node index."""
         return {node: self.replies[node] for node, vote in self.votes.items() if vote is is_yes}
 
     def _finish_or_shorten_round(self) -> None:
