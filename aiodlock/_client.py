@@ -221,9 +221,9 @@ class LockClient:
         References:
             The Redlock algorithm in "Distributed Locks with Redis", in the Redis documentation.
         """
-        from ._backends.redis.factory import QuorumFactory, validate_quorum_nodes
+        from ._backends.redis.factory import QuorumFactory, create_quorum_node_factories
 
-        servers = validate_quorum_nodes(nodes)
+        servers = create_quorum_node_factories(nodes)
         if not isinstance(fencing, bool):
             raise TypeError(f"fencing must be True or False; got {fencing!r}")
         return cls(
@@ -891,7 +891,7 @@ class LockClient:
         """Reset the client in a forked child, without touching the parent's connections."""
         if self._runtime is not None:
             self._runtime.abandon_without_loop()
-        _inherited_resources.append((self._runtime, self._factory.after_fork()))
+        _inherited_resources.append((self._runtime, self._factory.detach_inherited_resources()))
         self._runtime = self._close_task = None
 
 

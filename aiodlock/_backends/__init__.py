@@ -69,9 +69,9 @@ def validate_server_url(url: str) -> None:
         RuntimeError: The backend needs a package that is not installed.
     """
     if is_redis_url(url):
-        from .redis.factory import create_server_client
+        from .redis.factory import create_real_redis_client
 
-        create_server_client(url)
+        create_real_redis_client(url)
     else:
         create_factory(url)
 

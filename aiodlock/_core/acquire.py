@@ -262,9 +262,9 @@ class AcquireLoop:
         delay = min(self._compute_delay(), self._deadline - clock.now())
         if self._should_skip_sleep or delay <= 0:
             return
-        self._warn_if_waiting_long()
+        self._warn_if_outage_or_long_wait()
         self._wakeup = asyncio.get_running_loop().create_future()
-        await sleep(self._wakeup, delay)
+        await sleep_until_woken(self._wakeup, delay)
 
     def _raise_if_closed(self) -> None:
         if self._is_closed:
@@ -289,7 +289,7 @@ class AcquireLoop:
         )
         return self._deadline == math.inf or clock.now() - self._last_response_at > max_age_s
 
-    def _warn_if_waiting_long(self) -> None:
+    def _warn_if_outage_or_long_wait(self) -> None:
         """Log a warning if the server is down, the wait is long, or the lock has no TTL.
 
         A long wait or a missing TTL is logged only once per acquisition.
@@ -302,7 +302,7 @@ class AcquireLoop:
             return
         waited_s = 0.0 if self._options.is_standby else clock.now() - self._started_at
         if self._last_error is None and self._last_refusal is not None:
-            self._has_warned = log_long_wait(name, self._last_refusal, waited_s)
+            self._has_warned = warn_if_long_wait_or_no_ttl(name, self._last_refusal, waited_s)
         elif waited_s > MAX_OUTAGE_S:
             self._has_warned = True
             _log.warning(
@@ -428,7 +428,7 @@ def make_timeout_error(name: str, refused: Refused, waited_s: float) -> LockTime
     )
 
 
-def log_long_wait(name: str, refused: Refused, waited_s: float) -> bool:
+def warn_if_long_wait_or_no_ttl(name: str, refused: Refused, waited_s: float) -> bool:
     """Log a warning if the wait is long or the lock has no TTL. Return True if one was logged."""
     if refused.ttl_left is not None and waited_s <= MAX_OUTAGE_S:
         return False
@@ -464,7 +464,7 @@ def make_closed_error(name: str) -> RuntimeError:
     return RuntimeError(f"The client was closed while waiting for lock {name!r}")
 
 
-async def sleep(wakeup: asyncio.Future[None], delay: float) -> None:
+async def sleep_until_woken(wakeup: asyncio.Future[None], delay: float) -> None:
     """Sleep for `delay` seconds, or until `wakeup` is resolved."""
     timer = asyncio.get_running_loop().call_later(delay, wake, wakeup)
     try:

@@ -146,7 +146,7 @@ class OnceResult(NamedTuple):
     ttl_ms: int
 
 
-class Released(NamedTuple):
+class ReleaseResult(NamedTuple):
     """The response to a release request.
 
     Attributes:
@@ -406,7 +406,7 @@ class Backend(ABC, Generic[StateT]):
         timeout: float,
         cooldown_until: float | None = None,
         retry: bool = True,
-    ) -> Released:
+    ) -> ReleaseResult:
         """Release the lock, or leave its queue if the lock was not acquired.
 
         If `cooldown_until` is given, nobody can acquire the lock before that time on the local
@@ -416,7 +416,7 @@ class Backend(ABC, Generic[StateT]):
     @abstractmethod
     async def force_release(
         self, name: str, token: str, *, is_shared: bool, timeout: float
-    ) -> Released:
+    ) -> ReleaseResult:
         """Forcibly remove a holder or waiter, without notifying its client.
 
         `token` is the owner token to remove. To remove a cooldown or a lock that another library
@@ -570,7 +570,7 @@ class BackendFactory(ABC):
     def recreate_resources(self) -> None:  # noqa: B027
         """Recreate any resources that are tied to a closed event loop or to the parent process."""
 
-    def after_fork(self) -> object:  # noqa: B027
+    def detach_inherited_resources(self) -> object:  # noqa: B027
         """Return the resources that this forked process inherited from its parent.
 
         The caller must keep a reference to them and never close them, because the parent process is

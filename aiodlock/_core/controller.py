@@ -46,7 +46,7 @@ from .backend import (
     Granted,
     NotOwned,
     OnceResult,
-    Released,
+    ReleaseResult,
     SupportsDowngrade,
     SupportsHandOver,
     SupportsResultCache,
@@ -192,7 +192,7 @@ class LeaseController:
         """Whether the lease is held and will be extended until it is released."""
         return self.options.auto_extend and self.options.max_hold is None and self.is_held
 
-    def needs_extension(self) -> bool:
+    def should_keep_extending(self) -> bool:
         """Return whether the watchdog should keep extending the lease.
 
         While the client closes, a lease is still extended until its `async with` block has exited.
@@ -281,7 +281,7 @@ class LeaseController:
         if self._machine.is_active and not self.expire_if_overdue():
             return  # The response came after the deadline, and a lost lease must stay lost.
         if isinstance(response, NotOwned):
-            self.mark_lost(self._machine.on_extend_rejected(response.value))
+            self.mark_lost(self._machine.record_rejection_and_classify(response.value))
         else:
             self._machine.complete_extension(response, is_last=request.is_last)
 
@@ -301,7 +301,7 @@ class LeaseController:
                 self.acquisition, timeout=self.options.request_timeout
             )
         if not_owned is not None:
-            self.mark_lost(self._machine.on_extend_rejected(not_owned.value))
+            self.mark_lost(self._machine.record_rejection_and_classify(not_owned.value))
         self.check()
 
     async def guard_transaction(self, connection: object) -> None:
@@ -322,7 +322,8 @@ class LeaseController:
             if not_owned is None:
                 return
             self.mark_lost(
-                self._machine.on_extend_rejected(not_owned.value), cancel_scopes=cancel_scopes
+                self._machine.record_rejection_and_classify(not_owned.value),
+                cancel_scopes=cancel_scopes,
             )
         raise self._make_lease_ended_error()
 
@@ -547,7 +548,7 @@ class LeaseController:
         if self._ended is not None and not self.loop.is_closed():
             self._ended.set()
 
-    def _emit_release_event(self, released: Released | None) -> None:
+    def _emit_release_event(self, released: ReleaseResult | None) -> None:
         """Emit a `released` or `lost` event. `released` is None if the server did not respond."""
         tracker = self._machine.tracker
         assert tracker is not None
@@ -568,7 +569,7 @@ class LeaseController:
         if self._unstored_result is not None:
             await self._store_result_on_server(self._unstored_result)
 
-    async def _release(self, *, has_caller: bool = True) -> Released:
+    async def _release(self, *, has_caller: bool = True) -> ReleaseResult:
         """Release the lease. If the request is cancelled or fails, retry it in the background.
 
         `has_caller` is false for the background retry that follows a cancellation. That retry emits
@@ -655,7 +656,7 @@ def retry_release_in_background(
     background.start_long_running(release(), "releasing", acquisition.name)
 
 
-def _was_lost_before_release(released: Released) -> bool:
+def _was_lost_before_release(released: ReleaseResult) -> bool:
     """Return whether the response to a release proves that the lease was already lost.
 
     If the request was retried, a missing lease proves nothing, because an earlier attempt may have

@@ -264,9 +264,9 @@ class Lock:
         return released.removed or released.was_retried
 
     async def _inspect(self) -> LockSnapshot:
-        return await self._translate_errors(self._fetch_snapshot())
+        return await self._translate_errors(self._fetch_validated_snapshot())
 
-    async def _fetch_snapshot(self) -> LockSnapshot:
+    async def _fetch_validated_snapshot(self) -> LockSnapshot:
         is_shared = self._policy.is_shared
         timeout = self._options.request_timeout
         snapshot = await self._get_or_create_runtime().backend.inspect(self._name, timeout=timeout)
@@ -350,11 +350,11 @@ def pop_entry_for_exiting_block(
 
 def _make_lock_info(snapshot: LockSnapshot) -> LockInfo:
     """Convert a snapshot to its public form, which omits the owner tokens."""
-    holder, ttl_left, fencing_token = _describe_first_holder(snapshot)
+    holder, ttl_left, fencing_token = _get_first_holder_fields(snapshot)
     votes = tuple(
         Vote(node, None, None, str(vote))
         if isinstance(vote, Exception)
-        else Vote(node, *_describe_first_holder(vote)[:2], None)
+        else Vote(node, *_get_first_holder_fields(vote)[:2], None)
         for node, vote in snapshot.votes.items()
     )
     holders = tuple(
@@ -371,7 +371,7 @@ def _make_lock_info(snapshot: LockSnapshot) -> LockInfo:
     )
 
 
-def _describe_first_holder(snapshot: LockSnapshot) -> tuple[str | None, float | None, int | None]:
+def _get_first_holder_fields(snapshot: LockSnapshot) -> tuple[str | None, float | None, int | None]:
     """Return the first holder's name, remaining TTL and fencing token."""
     for record in snapshot.holders:
         return tokens.describe_holder(record.value), record.ttl_left, record.fencing_token

@@ -109,7 +109,7 @@ class LeaseStateMachine:
         if self.state == "released" and self.remaining > 0:
             self.state, self.reason = "lost", self.classify_loss(current_value)
 
-    def on_extend_rejected(self, current_value: str | None) -> LostReason:
+    def record_rejection_and_classify(self, current_value: str | None) -> LostReason:
         """Record that the server no longer has this lease, and return why it was lost."""
         self.is_rejected = True
         return self.classify_loss(current_value)

@@ -107,7 +107,7 @@ def format_semaphore_suffix(permits: int) -> str:
     return f"s{permits}"
 
 
-def mark_as_partition_member(number: int) -> int:
+def to_partition_token_number(number: int) -> int:
     """Offset an owner token's `number` to mark it as part of a `LockClient.partition` group."""
     return _MEMBER_NUMBER_OFFSET + number
 

@@ -69,7 +69,7 @@ class Watchdog:
 
     def watch(self, controller: LeaseController) -> None:
         """Schedule the lease's next extension, or an expiry check if it will not be extended."""
-        if not (controller.options.auto_extend and controller.needs_extension()):
+        if not (controller.options.auto_extend and controller.should_keep_extending()):
             self._watch_deadline(controller)
             self._cancel_task_if_idle()
         elif controller.remaining > 10 * _SCHEDULING_DELAY_S:
@@ -88,7 +88,7 @@ class Watchdog:
             self._unschedule(controller)
         self._in_flight.discard(controller)
         if self._deadline_timers or self._failures:
-            self._clear_failures(controller)
+            self._clear_failures_and_deadline_timer(controller)
         return None if self._task is None else self._cancel_task_if_idle()
 
     async def aclose(self) -> None:
@@ -121,9 +121,9 @@ class Watchdog:
         """Unschedule the leases that need extending now, and group them into batches."""
         batches: list[_Batch] = []
         latest: dict[tuple[int, int], _Batch] = {}
-        for controller in self._find_leases_to_extend():
+        for controller in self._expire_overdue_and_list_due():
             self._unschedule(controller)
-            if not controller.needs_extension():
+            if not controller.should_keep_extending():
                 self.watch(controller)
                 continue
             self._in_flight.add(controller)
@@ -182,10 +182,10 @@ class Watchdog:
             if not isinstance(reply, _FAILURES):
                 controller.apply_extension(reply, batch[controller])
                 if self._deadline_timers or self._failures:
-                    self._clear_failures(controller)
+                    self._clear_failures_and_deadline_timer(controller)
             del batch[controller]
             self._in_flight.discard(controller)
-            if isinstance(reply, _FAILURES) and controller.needs_extension():
+            if isinstance(reply, _FAILURES) and controller.should_keep_extending():
                 self._schedule_retry(controller)
             else:
                 self.watch(controller)
@@ -211,7 +211,7 @@ class Watchdog:
         self._wakeup_tick = math.inf
         # Leases may have expired while the event loop was blocked. Check for that here, because the
         # watchdog task would not run until the next iteration of the event loop.
-        if not self._find_leases_to_extend():
+        if not self._expire_overdue_and_list_due():
             self._set_wakeup_timer()
         elif self._task is None or self._task.done() or self._task.cancelling():
             self._task = self._create_task(self._run(), "aiodlock watchdog")
@@ -287,7 +287,7 @@ class Watchdog:
 
     # Deadlines
 
-    def _find_leases_to_extend(self) -> list[LeaseController]:
+    def _expire_overdue_and_list_due(self) -> list[LeaseController]:
         """Return the leases that need extending now. Mark any that have expired as lost instead."""
         now = self._current_tick()
         ticks = sorted(tick for tick in self._scheduled if tick <= now)
@@ -316,6 +316,6 @@ class Watchdog:
         if (timer := self._deadline_timers.pop(controller, None)) is not None:
             timer.cancel()
 
-    def _clear_failures(self, controller: LeaseController) -> None:
+    def _clear_failures_and_deadline_timer(self, controller: LeaseController) -> None:
         self._failures.pop(controller, None)
         self._cancel_deadline_timer(controller)

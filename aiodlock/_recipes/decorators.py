@@ -72,14 +72,14 @@ class NameTemplate:
                 value = _FORMATTER.get_field(field, (), bound.arguments)[0]
                 converted = _FORMATTER.convert_field(value, conversion)
                 text = format(converted, (spec or "").format_map(bound.arguments))
-                name += self._render_field(index, value, text)
+                name += self._sanitize_field(index, value, text)
         # A brace in the name may come from a formatted set. Sets are not allowed, because the order
         # of their elements varies between processes.
         if has_memory_address(name) or "{" in name:
             self._reject_process_dependent_fields(name, bound.arguments)
         return name
 
-    def _render_field(self, index: int, value: object, text: str) -> str:
+    def _sanitize_field(self, index: int, value: object, text: str) -> str:
         """Return `text` unchanged. Subclasses override this to validate or escape a field."""
         return text
 
@@ -151,7 +151,7 @@ class OnceNameTemplate(NameTemplate):
                     "share a cached result."
                 )
 
-    def _render_field(self, index: int, value: object, text: str) -> str:
+    def _sanitize_field(self, index: int, value: object, text: str) -> str:
         (_, field, _, conversion), *following = self._parts[index:]
         if value is None and conversion != "r":
             raise TypeError(

@@ -88,7 +88,7 @@ class JobRunner:
         name = self._lock.name
         backoff = AccessDeniedBackoff(name)
         try:
-            async with self._shorten_outdated_cooldowns():
+            async with self._make_cooldown_shortener_context():
                 while self._every is not None or not self._has_succeeded:
                     try:
                         await self._acquire_and_run()
@@ -104,7 +104,7 @@ class JobRunner:
             _log.error("Job %r stopped: %s", name, error, extra={"lock_name": name})
             raise
 
-    def _shorten_outdated_cooldowns(self) -> contextlib.AbstractAsyncContextManager[None]:
+    def _make_cooldown_shortener_context(self) -> contextlib.AbstractAsyncContextManager[None]:
         if self._every is None:
             return contextlib.nullcontext()
         return CooldownShortener(self._lock, self._every).run_in_background()

@@ -47,7 +47,7 @@ def _find_non_json_types(
     # Skip a hint that cannot be checked. Evaluating an annotation can raise any exception, and
     # issubclass() can fail for a Protocol class.
     with contextlib.suppress(Exception):
-        if (parts := _unwrap_type_hint(hint, namespace)) is None:
+        if (parts := _get_inner_types(hint, namespace)) is None:
             parts = list(get_args(hint))
             if not any(issubclass(supported_type, origin) for supported_type in supported):
                 yield origin.__name__
@@ -58,7 +58,7 @@ def _find_non_json_types(
             yield from _find_non_json_types(part, supported, namespace, seen)
 
 
-def _unwrap_type_hint(hint: Any, namespace: dict[str, Any]) -> list[Any] | None:
+def _get_inner_types(hint: Any, namespace: dict[str, Any]) -> list[Any] | None:
     """Return the types inside a hint such as a union or an alias, or None for a plain class."""
     origin, parts = get_origin(hint) or hint, list(get_args(hint))
     if isinstance(hint, str | ForwardRef):

@@ -54,7 +54,7 @@ class HelpFormatter(argparse.RawDescriptionHelpFormatter):
         return f"{', '.join(action.option_strings)} {value}"
 
 
-def add_connection_options(parser: argparse.ArgumentParser) -> None:
+def add_common_options(parser: argparse.ArgumentParser) -> None:
     """Add `--url`, `--prefix`, `-q` and `-v`."""
     group = parser.add_argument_group("connection and output options")
     group.add_argument(

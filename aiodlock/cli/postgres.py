@@ -64,7 +64,7 @@ def execute_sql(url: str, statements: str) -> str:
     from aiodlock._backends.postgres.connection import PostgresDatabase
 
     async def run() -> str:
-        async with PostgresDatabase(url).open_connection(_TIMEOUT_S) as connection:
+        async with PostgresDatabase(url).temporary_connection(_TIMEOUT_S) as connection:
             await connection.execute(statements)
             return str(connection.get_settings().server_version)
 

@@ -35,7 +35,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 def _run(args: argparse.Namespace) -> NoReturn:
     if not 1 <= args.port <= 65535:
         args.parser.error(f"--port must be between 1 and 65535, got {args.port}")
-    _check_port(args.port)
+    _check_port_available(args.port)
     # `aiodlock.testing` loads pytest, so a top-level import would slow down every other command.
     from aiodlock.testing import lock_server
 
@@ -50,7 +50,7 @@ def _run(args: argparse.Namespace) -> NoReturn:
     raise CommandError(f"the server stopped unexpectedly ({cause})", ExitCode.UNREACHABLE)
 
 
-def _check_port(port: int) -> None:
+def _check_port_available(port: int) -> None:
     # Check the port before starting the server. `lock_server()` cannot tell its own server from a
     # password-protected Redis that is already listening on the port.
     try:

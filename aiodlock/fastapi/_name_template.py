@@ -42,7 +42,7 @@ class PathNameTemplate:
                     f"(available: {', '.join(path_params) or 'none'})"
                 )
         return self._template.render(
-            (), {name: _parse_path_param(_connection, name) for name in self._fields}
+            (), {name: _convert_route_param(_connection, name) for name in self._fields}
         )
 
 
@@ -67,7 +67,7 @@ def _make_stub_function(parameters: Iterable[str]) -> Callable[..., None]:
     return function
 
 
-def _parse_path_param(connection: HTTPConnection, name: str) -> object:
+def _convert_route_param(connection: HTTPConnection, name: str) -> object:
     """Convert a path parameter to the type that the route declares for it.
 
     This ensures, for example, that "042" and "42" produce the same lock name for an `int`.

@@ -210,13 +210,13 @@ class RedisFence:
             return await self._redis.eval(script, 1, key, *cast(Any, arguments))
 
 
-def _load_script(name: str) -> str:
+def _read_script_file(name: str) -> str:
     return resources.files(__package__).joinpath(f"lua/{name}.lua").read_text("utf-8")
 
 
-_CLAIM_SCRIPT: Final = _load_script("claim")
-_WRITE_SCRIPT: Final = _load_script("write")
-_CLAIM_ONCE_SCRIPT: Final = _load_script("once")
+_CLAIM_SCRIPT: Final = _read_script_file("claim")
+_WRITE_SCRIPT: Final = _read_script_file("write")
+_CLAIM_ONCE_SCRIPT: Final = _read_script_file("once")
 
 
 def _generate_request_id() -> str:

@@ -141,7 +141,7 @@ class SqlFence:
             aiodlock adds the step of storing the token before the first read.
         """
         grant = to_grant(lease)
-        await self._execute_fenced(connection, _CLAIM_SQL, grant)
+        await self._execute_or_raise_stale(connection, _CLAIM_SQL, grant)
 
     async def check(self, connection: object, lease: SupportsFencing) -> None:
         """Check that the fence still contains the lease's fencing token, and lock its row.
@@ -165,7 +165,7 @@ class SqlFence:
                 serialization errors.
         """
         grant = to_grant(lease)
-        await self._execute_fenced(connection, _CHECK_SQL, grant)
+        await self._execute_or_raise_stale(connection, _CHECK_SQL, grant)
 
     async def claim_once(self, connection: object, name: str) -> bool:
         """Claim an idempotency key, such as a task ID, so that the task runs only once.
@@ -190,7 +190,9 @@ class SqlFence:
         adapter = await self._create_transaction_adapter(connection, validate_name(name))
         return await self._execute(adapter, _CLAIM_ONCE_SQL, name) is not None
 
-    async def _execute_fenced(self, connection: object, statement: str, grant: Grant) -> None:
+    async def _execute_or_raise_stale(
+        self, connection: object, statement: str, grant: Grant
+    ) -> None:
         adapter = await self._create_transaction_adapter(connection, grant.name)
         if await self._execute(adapter, statement, grant.name, grant.fencing_token) is None:
             stored = await self._execute(adapter, _SELECT_TOKEN_SQL, grant.name)

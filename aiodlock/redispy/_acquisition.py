@@ -15,9 +15,16 @@ from redis.asyncio.lock import Lock as RedisPyLock
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from .._core import clock
-from .._core.acquire import sleep, wake
+from .._core.acquire import sleep_until_woken, wake
 from .._core.tasks import BackgroundTasks
-from ._scripts import CONNECTION_ERRORS, LuaScript, RedisClient, RedisKey, load_script, run_script
+from ._scripts import (
+    CONNECTION_ERRORS,
+    LuaScript,
+    RedisClient,
+    RedisKey,
+    read_script_file,
+    run_script,
+)
 
 T = TypeVar("T")
 
@@ -26,8 +33,8 @@ T = TypeVar("T")
 CLAIM_TTL_MS: Final = 10_000
 # How long to keep waiting for the response to the last attempt after `blocking_timeout` expires.
 LAST_RESPONSE_TIMEOUT_S: Final = 0.1
-_CLAIM_SCRIPT: Final = load_script("claim")
-_SETTLE_SCRIPT: Final = load_script("settle")
+_CLAIM_SCRIPT: Final = read_script_file("claim")
+_SETTLE_SCRIPT: Final = read_script_file("settle")
 _RELEASE_SCRIPT: Final = LuaScript(RedisPyLock.LUA_RELEASE_SCRIPT)
 
 _background_tasks: Final = BackgroundTasks()
@@ -208,7 +215,7 @@ async def _wait_for_request(request: asyncio.Task[T], *, deadline: float = math.
     loop = asyncio.get_running_loop()
     done = loop.create_future()
     request.add_done_callback(lambda _: wake(done))
-    await (done if deadline == math.inf else sleep(done, deadline - loop.time()))
+    await (done if deadline == math.inf else sleep_until_woken(done, deadline - loop.time()))
 
 
 async def _wait_for_result(request: asyncio.Task[T]) -> T:

@@ -45,7 +45,7 @@ class LuaScript:
         self.digest = hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest()
 
 
-def load_script(name: str) -> LuaScript:
+def read_script_file(name: str) -> LuaScript:
     """Load the script `lua/<name>.lua`."""
     return LuaScript(resources.files(__package__).joinpath(f"lua/{name}.lua").read_text("utf-8"))
 
@@ -76,7 +76,7 @@ async def run_script(
     retry = None if isinstance(client, RedisCluster) else client.get_retry()
     try:
         value = await (retry or Retry(NoBackoff(), 0)).call_with_retry(
-            request.attempt, _ignore_error
+            request.attempt, _ignore_failed_attempt
         )
     except CONNECTION_ERRORS:
         if request.attempt_count > 1:
@@ -85,7 +85,7 @@ async def run_script(
     return ScriptReply(value, request.send_count > 1)
 
 
-async def _ignore_error(_: Exception) -> None:
+async def _ignore_failed_attempt(_: Exception) -> None:
     """Ignore a failed attempt. No cleanup is needed, because redis-py closes the connection."""
 
 

@@ -11,7 +11,7 @@ from typing import Final
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from .._core import clock
-from .._core.acquire import sleep, wake
+from .._core.acquire import sleep_until_woken, wake
 from ._acquisition import LAST_RESPONSE_TIMEOUT_S, RedisPyAcquisition
 from ._scripts import CONNECTION_ERRORS
 
@@ -48,7 +48,7 @@ class LocalWaiter:
         self._wakeup = asyncio.get_running_loop().create_future()
         self._was_woken = False
         try:
-            await sleep(self._wakeup, delay)
+            await sleep_until_woken(self._wakeup, delay)
         finally:
             self._wakeup = None
         return self._was_woken

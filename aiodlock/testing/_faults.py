@@ -157,7 +157,7 @@ async def server_unreachable(locks: LockClient, seconds: float = 0.0) -> AsyncIt
 
 async def _extend_leases(controllers: Sequence[LeaseController]) -> None:
     for controller in controllers:
-        if controller.options.auto_extend and controller.needs_extension():
+        if controller.options.auto_extend and controller.should_keep_extending():
             await controller.extend_without_retry(
                 controller.options.ttl, timeout=controller.options.request_timeout
             )

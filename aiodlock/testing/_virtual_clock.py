@@ -42,8 +42,8 @@ def virtual_clock() -> Iterator[None]:
         (clock, "now", virtual.wrap_lease_clock),
         (selectors.DefaultSelector, "select", virtual.wrap_select),
         (loop_class, "run_in_executor", virtual.wrap_run_in_executor),
-        (loop_class, "shutdown_default_executor", virtual.wrap_thread_wait),
-        (anyio.to_thread, "run_sync", virtual.wrap_thread_wait),
+        (loop_class, "shutdown_default_executor", virtual.use_real_time_during_wait),
+        (anyio.to_thread, "run_sync", virtual.use_real_time_during_wait),
     ]
     with contextlib.ExitStack() as stack:
         for owner, name, wrap in patches:
@@ -116,7 +116,7 @@ class _VirtualClock:
 
         return run_in_executor
 
-    def wrap_thread_wait(self, wait: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
+    def use_real_time_during_wait(self, wait: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
         async def wait_at_real_speed(*args: Any, **kwargs: Any) -> Any:
             awaitable = wait(*args, **kwargs)
             self._thread_waits.add(awaitable)

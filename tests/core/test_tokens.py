@@ -57,7 +57,7 @@ def test_cooldown_format() -> None:
 
 
 def test_partition_member_format() -> None:
-    assert _tokens.mark_as_partition_member(45) == 50000000000000000045
+    assert _tokens.to_partition_token_number(45) == 50000000000000000045
     assert _tokens.is_partition_member_token(f"{HOLDER}:50000000000000000045r")
     assert not _tokens.is_partition_member_token(
         f"{HOLDER}:18446744073709551615r"

@@ -16,7 +16,13 @@ from redis.asyncio import Redis
 
 from aiodlock import Lease, LockClient, LostReason
 from tests.support.holders import KEY, wait_for_renewal, watchdog_task_names, watchdog_timers
-from tests.support.internals import Acquisition, Released, TransientError, _clock, get_controller
+from tests.support.internals import (
+    Acquisition,
+    ReleaseResult,
+    TransientError,
+    _clock,
+    get_controller,
+)
 from tests.support.polling import wait_for_cancellation, wait_until
 
 WATCHDOG = "aiodlock watchdog"
@@ -287,8 +293,8 @@ async def test_watchdog_has_ended_when_a_release_that_never_waits_returns(
 ) -> None:
     """A backend that replies without yielding gives the task no loop iteration in which to end."""
 
-    async def at_once(acquisition: Acquisition, **options: object) -> Released:
-        return Released(True, None, False)
+    async def at_once(acquisition: Acquisition, **options: object) -> ReleaseResult:
+        return ReleaseResult(True, None, False)
 
     attempts = itertools.count()
 

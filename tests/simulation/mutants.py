@@ -11,7 +11,7 @@ from tests.mutation.mutant import SourceMutation
 from tests.support.internals import (
     BackgroundTasks,
     Multiplexer,
-    NodeState,
+    NodeAcquisitionState,
     QueuedAcquireLoop,
     Watchdog,
 )
@@ -332,7 +332,7 @@ _QUORUM_MUTANTS: Final = (
         ":\n            return [0, value]\n        if fencing_token",
     ),
     attribute_mutant(
-        "unsent requests are sent after release", NodeState, "cancel_acquire", do_nothing
+        "unsent requests are sent after release", NodeAcquisitionState, "cancel_acquire", do_nothing
     ),
     source_mutant(
         "nodes are repaired after release",

@@ -43,7 +43,7 @@ from aiodlock._backends.redis.diagnostics.quorum_checks import (
 from aiodlock._backends.redis.inspection import build_scan_pattern, merge_snapshots
 from aiodlock._backends.redis.keys import parse_lock_name
 from aiodlock._backends.redis.quorum.backend import QuorumBackend
-from aiodlock._backends.redis.quorum.contender import NodeState, QuorumContender
+from aiodlock._backends.redis.quorum.contender import NodeAcquisitionState, QuorumContender
 from aiodlock._backends.redis.quorum.voting import _GRACE_S, VoteOutcome, VoteTally, VotingRound
 from aiodlock._backends.resolver import AddressRotation, probe_servers, resolve_endpoint
 from aiodlock._backends.urls import Endpoint, parse_url
@@ -66,7 +66,7 @@ from aiodlock._core.backend import (
     LockSnapshot,
     NotOwned,
     Refused,
-    Released,
+    ReleaseResult,
     SupportsDowngrade,
     SupportsHandOver,
     SupportsQueue,

@@ -29,7 +29,7 @@ from ..._core.backend import (
     NameListing,
     NotOwned,
     Refused,
-    Released,
+    ReleaseResult,
     SupportsQueue,
     TransientError,
     Waiter,
@@ -235,7 +235,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
                     "the lock was blocked by an expired cooldown, which has now been removed"
                 )
         local_waiters.last_refusal = Refused(
-            result.holder.value, remaining, len(contender.predecessors) - 1, result.waiters
+            result.holder.lease_value, remaining, len(contender.predecessors) - 1, result.waiters
         )
         local_waiters.refused_at = clock.now()
         return local_waiters.last_refusal
@@ -264,10 +264,10 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         timeout: float,
         cooldown_until: float | None = None,
         retry: bool = True,
-    ) -> Released:
+    ) -> ReleaseResult:
         contender = acquisition.get_backend_state()
 
-        async def release() -> Released:
+        async def release() -> ReleaseResult:
             async with contender.mutex:
                 released = await contender.release(cooldown_until)
             if released.removed and contender.lease is not None and cooldown_until is not None:
@@ -275,11 +275,13 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
                 self._cleanup.schedule(contender.lease, cooldown_until, revoke)
             return released
 
-        async def attempt(timeout: float) -> Released:
+        async def attempt(timeout: float) -> ReleaseResult:
             deadline = clock.now() + timeout
             is_cooldown = cooldown_until is not None and cooldown_until > clock.now()
-            if not is_cooldown and await contender.release_batched(self._delete_batcher, timeout):
-                return Released(True, None, was_retried=False)
+            if not is_cooldown and await contender.try_release_in_batch(
+                self._delete_batcher, timeout
+            ):
+                return ReleaseResult(True, None, was_retried=False)
             return await self._request("release", acquisition.name, release, deadline - clock.now())
 
         try:
@@ -297,10 +299,10 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
 
     async def force_release(
         self, name: str, token: str, *, is_shared: bool, timeout: float
-    ) -> Released:
+    ) -> ReleaseResult:
         contender = self._create_contender(name, token)
 
-        async def break_lock() -> Released:
+        async def break_lock() -> ReleaseResult:
             async with contender.mutex:  # An attempt that timed out may still be running.
                 return await contender.break_lock()
 

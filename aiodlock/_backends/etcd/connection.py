@@ -22,7 +22,7 @@ from ..._core.errors import NotAllowedError
 from ..resolver import AddressRotation, ServerAddress, SingleAddressRotation
 from ..urls import ParsedUrl
 from .protocol import HTTP_ERRORS, HttpClient, RequestState, Response, describe_error
-from .versions import FIXED_VERSIONS, has_known_bugs, parse_version
+from .versions import FIXED_VERSIONS, extract_server_version, has_known_bugs
 
 _log = logging.getLogger("aiodlock")
 
@@ -136,7 +136,7 @@ class EtcdGateway:
         if not is_due:
             return
         async with self._send_with_failover("/version") as response:
-            version = parse_version((await response.read()).decode(errors="replace"))
+            version = extract_server_version((await response.read()).decode(errors="replace"))
         self._checked_member = response.member
         # Check the flag again, because a concurrent request may have logged the warning.
         if self._should_check_version and version and has_known_bugs(version):

@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from ..._core import clock, tokens
-from ..._core.backend import Granted, NotOwned, Released, TransientError
+from ..._core.backend import Granted, NotOwned, ReleaseResult, TransientError
 from ..inflight import wait_for_reply
 from .batching import DeleteBatcher
 from .connection import EtcdGateway, Json, get_revision
@@ -117,7 +117,7 @@ class EtcdContender:
             ttl, unless_exists=self._lock_range, on_failure=[{"request_range": self._holder_query}]
         )
         if self.revision:
-            if not await self._replace_outdated_lease(ttl, _compute_min_lease_expiry(ttl)):
+            if not await self._replace_outdated_lease(ttl, _compute_required_lease_expiry(ttl)):
                 raise TransientError("the key was deleted during a leader election")
             return self.make_grant(ttl)
         range_response = response["responses"][0]["response_range"]
@@ -167,7 +167,7 @@ class EtcdContender:
             self._listed_at = clock.now()
             if predecessors:
                 return QueueStatus(holder, int(oldest["count"]) - 1)
-            if await self._renew_key(ttl, _compute_min_lease_expiry(ttl)):
+            if await self._renew_key(ttl, _compute_required_lease_expiry(ttl)):
                 return self.make_grant(ttl)
         self._clear_key_state()
         raise TransientError("the waiter's key was deleted from the queue")
@@ -196,7 +196,7 @@ class EtcdContender:
 
     # Releasing
 
-    async def release_batched(self, batcher: DeleteBatcher, timeout: float) -> bool:
+    async def try_release_in_batch(self, batcher: DeleteBatcher, timeout: float) -> bool:
         """Try to delete the key in a batch with other keys, and return whether it was deleted.
 
         If the result is False, the caller must fall back to `release()`.
@@ -218,7 +218,7 @@ class EtcdContender:
             self._clear_key_state()
         return bool(removed)
 
-    async def release(self, cooldown_until: float | None) -> Released:
+    async def release(self, cooldown_until: float | None) -> ReleaseResult:
         """Release the lock by deleting the key.
 
         If `cooldown_until` is in the future, the key is kept until then, so that nobody can acquire
@@ -228,7 +228,7 @@ class EtcdContender:
         self._release_count += 1
         await self._revoke_in_doubt_lease()
         if self._is_released:
-            return Released(False, None, was_retried=True)
+            return ReleaseResult(False, None, was_retried=True)
         removed = False
         if (
             self.revision
@@ -243,9 +243,9 @@ class EtcdContender:
             await self._fetch_other_holder() if self._valid_until and not removed else None
         )
         self._is_released = True
-        return Released(removed, other_holder, was_retried=self._release_count > 1)
+        return ReleaseResult(removed, other_holder, was_retried=self._release_count > 1)
 
-    async def break_lock(self) -> Released:
+    async def break_lock(self) -> ReleaseResult:
         """Delete the key of the holder or waiter whose owner token is `self.token`.
 
         This is used to force-release another client's lock. If the lock is in cooldown, its key has
@@ -253,12 +253,12 @@ class EtcdContender:
         """
         oldest = parse_entries(await self._gateway.request("kv/range", self._holder_query))
         was_retried = self._release_count > 0
-        if oldest and self.token in (oldest[0].owner, oldest[0].value):
+        if oldest and self.token in (oldest[0].owner, oldest[0].lease_value):
             self._release_count += 1
-            return Released(await self._delete_key(oldest[0].key), None, was_retried)
+            return ReleaseResult(await self._delete_key(oldest[0].key), None, was_retried)
         if oldest and oldest[0].key != self.key:
             await self._delete_key(self.key)
-        return Released(False, None, was_retried)
+        return ReleaseResult(False, None, was_retried)
 
     # Writes
 
@@ -268,7 +268,7 @@ class EtcdContender:
         """Create this contender's key if the key range `unless_exists` is empty."""
         await self._revoke_in_doubt_lease()
         lease = self._in_doubt_lease = await self._lease_pool.acquire(
-            ttl, _compute_min_lease_expiry(ttl)
+            ttl, _compute_required_lease_expiry(ttl)
         )
         put = {"request_put": {"key": self.key, "lease": lease.id, "value": build_key_payload(0)}}
         txn = {
@@ -376,11 +376,11 @@ class EtcdContender:
 
     async def _fetch_other_holder(self) -> str | None:
         oldest = parse_entries(await self._gateway.request("kv/range", self._holder_query))
-        return oldest[0].value if oldest and oldest[0].key != self.key else None
+        return oldest[0].lease_value if oldest and oldest[0].key != self.key else None
 
     def _clear_key_state(self) -> None:
         self.revision, self.lease, self.predecessors = 0, None, []
 
 
-def _compute_min_lease_expiry(ttl: float) -> float:
+def _compute_required_lease_expiry(ttl: float) -> float:
     return clock.now() + ttl * (1 - _FRESH_LEASE_RATIO)

@@ -14,7 +14,7 @@ from ..resolver import ServerAddress, probe_servers
 from .connection import OUT_OF_RANGE, EtcdGateway, get_revision
 from .keys import build_prefix_range
 from .lease_pool import round_up_ttl
-from .versions import has_known_bugs, parse_version
+from .versions import extract_server_version, has_known_bugs
 
 _QUOTA_WARNING_RATIO: Final = 0.8
 
@@ -92,7 +92,7 @@ async def _probe_member(
     return MemberStatus(
         cluster_id=latest["header"].get("cluster_id", ""),
         voters=voters,
-        version=parse_version(version),
+        version=extract_server_version(version),
         size=float(gauges.get("mvcc_db_total_size_in_bytes", 0)),
         quota=float(gauges.get("server_quota_backend_bytes", 0)),
         has_alarm=any("NOSPACE" in alarm for alarm in alarms),

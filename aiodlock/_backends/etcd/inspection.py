@@ -33,9 +33,9 @@ async def read_snapshot(
     if not (entries := parse_entries(response)):
         return LockSnapshot()
     first, *waiter_entries = entries
-    fencing_token = first.revision if parse_lock_value(first.value) else None
+    fencing_token = first.revision if parse_lock_value(first.lease_value) else None
     holder = HolderRecord(
-        first.value, await lease_pool.time_to_live(first.lease_id), fencing_token, None
+        first.lease_value, await lease_pool.time_to_live(first.lease_id), fencing_token, None
     )
     queue = [
         WaiterRecord(

@@ -44,7 +44,7 @@ class LockEntry(NamedTuple):
         return tokens.make_cooldown_token(self.token) if self.is_cooldown else self.token
 
     @property
-    def value(self) -> str:
+    def lease_value(self) -> str:
         """The lease value, in the form `<owner token>/<fencing token>`.
 
         For a key that another library created, this is the last segment of the key instead.

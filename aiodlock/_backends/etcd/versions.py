@@ -18,7 +18,7 @@ FIXED_VERSIONS: Final = ", ".join(
 )
 
 
-def parse_version(page: str) -> str:
+def extract_server_version(page: str) -> str:
     """Return the server version from the `/version` page, or "" if there is none."""
     version_match = re.search(r'"etcdserver": ?"(\d+\.\d+\.\d+)', page)
     return version_match[1] if version_match else ""

@@ -25,7 +25,7 @@ from ..._core.backend import (
     NotOwned,
     OnceResult,
     Refused,
-    Released,
+    ReleaseResult,
     SupportsDowngrade,
     SupportsHandOver,
     SupportsQueue,
@@ -50,8 +50,8 @@ from ..sql_adapters import create_sql_adapter
 from .batching import MAX_BATCH_SIZE, RequestBatcher
 from .commands import (
     AcquireCall,
-    AcquisitionCall,
-    AcquisitionState,
+    AcquisitionCallCounts,
+    OwnerScopedCall,
     ProcedureCall,
     ReleaseCall,
     build_key,
@@ -64,11 +64,11 @@ _log = logging.getLogger("aiodlock")
 
 
 class PostgresBackend(
-    SupportsQueue[AcquisitionState],
-    SupportsDowngrade[AcquisitionState],
-    SupportsHandOver[AcquisitionState],
-    SupportsResultCache[AcquisitionState],
-    SupportsTransactionGuard[AcquisitionState],
+    SupportsQueue[AcquisitionCallCounts],
+    SupportsDowngrade[AcquisitionCallCounts],
+    SupportsHandOver[AcquisitionCallCounts],
+    SupportsResultCache[AcquisitionCallCounts],
+    SupportsTransactionGuard[AcquisitionCallCounts],
 ):
     """The PostgreSQL backend. It supports every type of lock and normally uses one connection.
 
@@ -95,7 +95,7 @@ class PostgresBackend(
 
     async def acquire(
         self,
-        acquisition: Acquisition[AcquisitionState],
+        acquisition: Acquisition[AcquisitionCallCounts],
         *,
         ttl_ms: int,
         waiter_ttl_ms: int,
@@ -131,7 +131,7 @@ class PostgresBackend(
         raise _make_acquire_error(acquisition, *reply)
 
     async def extend(
-        self, leases: Sequence[LeaseRef[AcquisitionState]], *, ttl_ms: int, timeout: float
+        self, leases: Sequence[LeaseRef[AcquisitionCallCounts]], *, ttl_ms: int, timeout: float
     ) -> list[float | NotOwned | LockError | TransientError]:
         deadline = clock.compute_deadline(clock.now(), ttl_ms)
         calls = [self._build_lease_call(lease, "extend", ttl_ms) for lease in leases]
@@ -150,12 +150,12 @@ class PostgresBackend(
 
     async def release(
         self,
-        acquisition: Acquisition[AcquisitionState],
+        acquisition: Acquisition[AcquisitionCallCounts],
         *,
         timeout: float,
         cooldown_until: float | None = None,
         retry: bool = True,
-    ) -> Released:
+    ) -> ReleaseResult:
         def make_call() -> ProcedureCall:
             return ReleaseCall(self._prefix, acquisition, cooldown_until)
 
@@ -171,43 +171,43 @@ class PostgresBackend(
             await self.release(
                 acquisition.handed_over, timeout=timeout, cooldown_until=cooldown_until, retry=retry
             )
-        return Released(
+        return ReleaseResult(
             reply[0] == "ours", reply[1], acquisition.get_backend_state().release_count > 1
         )
 
     async def force_release(
         self, name: str, token: str, *, is_shared: bool, timeout: float
-    ) -> Released:
-        target: Acquisition[AcquisitionState] = Acquisition(name, token, is_shared)
+    ) -> ReleaseResult:
+        target: Acquisition[AcquisitionCallCounts] = Acquisition(name, token, is_shared)
         status, current_value, *_ = await self._request_with_retry(
             lambda: ReleaseCall(self._prefix, target, None), timeout
         )
-        return Released(
+        return ReleaseResult(
             status == "ours", current_value, target.get_backend_state().release_count > 1
         )
 
     async def downgrade(
-        self, acquisition: Acquisition[AcquisitionState], *, timeout: float
+        self, acquisition: Acquisition[AcquisitionCallCounts], *, timeout: float
     ) -> NotOwned | None:
         reply = await self._request_with_retry(
-            lambda: AcquisitionCall("downgrade", self._prefix, acquisition), timeout
+            lambda: OwnerScopedCall("downgrade", self._prefix, acquisition), timeout
         )
         return _parse_not_owned(reply)
 
     async def hand_over(
-        self, lease: LeaseRef[AcquisitionState], ticket: str, *, ttl_ms: int, timeout: float
+        self, lease: LeaseRef[AcquisitionCallCounts], ticket: str, *, ttl_ms: int, timeout: float
     ) -> NotOwned | None:
         return await self._hand_over_or_store_result(lease, "hand_over", ttl_ms, ticket, timeout)
 
     async def store_result(
-        self, lease: LeaseRef[AcquisitionState], result: OnceResult, *, timeout: float
+        self, lease: LeaseRef[AcquisitionCallCounts], result: OnceResult, *, timeout: float
     ) -> NotOwned | None:
         payload = b64encode(result.text.encode(errors="surrogateescape")).decode()
         return await self._hand_over_or_store_result(lease, "keep", result.ttl_ms, payload, timeout)
 
     async def _hand_over_or_store_result(
         self,
-        lease: LeaseRef[AcquisitionState],
+        lease: LeaseRef[AcquisitionCallCounts],
         operation: str,
         duration_ms: int,
         payload: str,
@@ -231,7 +231,7 @@ class PostgresBackend(
         return _parse_not_owned(reply)
 
     async def guard_transaction(
-        self, lease: LeaseRef[AcquisitionState], connection: object, *, timeout: float
+        self, lease: LeaseRef[AcquisitionCallCounts], connection: object, *, timeout: float
     ) -> NotOwned | None:
         async def check_ownership() -> NotOwned | None:
             reply = await self._request_with_retry(
@@ -354,12 +354,12 @@ class PostgresBackend(
 
     def _build_lease_call(
         self,
-        lease: LeaseRef[AcquisitionState],
+        lease: LeaseRef[AcquisitionCallCounts],
         operation: str,
         duration_ms: int = 0,
         payload: str | None = None,
-    ) -> AcquisitionCall:
-        return AcquisitionCall(
+    ) -> OwnerScopedCall:
+        return OwnerScopedCall(
             operation, self._prefix, lease.acquisition, lease.value, duration_ms, payload
         )
 
@@ -380,7 +380,7 @@ def _parse_not_owned(reply: list[Any]) -> NotOwned | None:
 
 
 def _make_acquire_error(
-    acquisition: Acquisition[AcquisitionState], status: str, value: str | None = None
+    acquisition: Acquisition[AcquisitionCallCounts], status: str, value: str | None = None
 ) -> Exception:
     """Return the exception for an acquire reply with a status other than "ours" or "refused"."""
     if status == "kept":

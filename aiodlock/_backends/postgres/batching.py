@@ -47,7 +47,7 @@ _MAX_TIMEOUT_MS: Final = 2**31 - 1
 _MIN_CONNECT_TIMEOUT_S: Final = 2.0
 
 
-class NotificationListener(Protocol):
+class NotificationHandler(Protocol):
     """Receives the notifications of a `RequestBatcher`."""
 
     def on_notification(self, message: str) -> None:
@@ -75,7 +75,7 @@ class RequestBatcher:
     def __init__(
         self,
         database: PostgresDatabase,
-        listener: NotificationListener,
+        listener: NotificationHandler,
         *,
         channel: str,
         request_timeout: float,

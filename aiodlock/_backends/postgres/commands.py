@@ -70,14 +70,14 @@ class ProcedureCall:
             self.future.set_result(result)
 
 
-class AcquisitionState:
+class AcquisitionCallCounts:
     """Tracks how many acquire calls got no reply and how many release calls were sent."""
 
     pending_acquires = 0
     release_count = 0
 
 
-class AcquisitionCall(ProcedureCall):
+class OwnerScopedCall(ProcedureCall):
     """A call that belongs to one acquisition.
 
     If `value` is given, the call takes effect only if the lock's current lease has that value.
@@ -87,7 +87,7 @@ class AcquisitionCall(ProcedureCall):
         self,
         operation: str,
         prefix: str,
-        acquisition: Acquisition[AcquisitionState],
+        acquisition: Acquisition[AcquisitionCallCounts],
         value: str | None = None,
         duration_ms: int = 0,
         payload: str | None = None,
@@ -96,10 +96,12 @@ class AcquisitionCall(ProcedureCall):
         self.owner = value or acquisition.token
         self.holder_slot = acquisition.token if acquisition.is_shared else ""
         self.acquisition = acquisition
-        self.state = acquisition.backend_state = acquisition.backend_state or AcquisitionState()
+        self.state = acquisition.backend_state = (
+            acquisition.backend_state or AcquisitionCallCounts()
+        )
 
 
-class AcquireCall(AcquisitionCall):
+class AcquireCall(OwnerScopedCall):
     """A call that acquires a lock.
 
     A call that gets no reply may only be delayed, and could reach the server after the client has
@@ -112,7 +114,7 @@ class AcquireCall(AcquisitionCall):
     def __init__(
         self,
         prefix: str,
-        acquisition: Acquisition[AcquisitionState],
+        acquisition: Acquisition[AcquisitionCallCounts],
         ttl_ms: int,
         waiter_ttl_ms: int,
     ) -> None:
@@ -140,7 +142,7 @@ class AcquireCall(AcquisitionCall):
         super().on_reply(reply)
 
 
-class ReleaseCall(AcquisitionCall):
+class ReleaseCall(OwnerScopedCall):
     """A call that releases a lock.
 
     If an earlier acquire call got no reply, the release also stores a tombstone. This is a marker
@@ -148,7 +150,10 @@ class ReleaseCall(AcquisitionCall):
     """
 
     def __init__(
-        self, prefix: str, acquisition: Acquisition[AcquisitionState], cooldown_until: float | None
+        self,
+        prefix: str,
+        acquisition: Acquisition[AcquisitionCallCounts],
+        cooldown_until: float | None,
     ) -> None:
         super().__init__("release", prefix, acquisition)
         self._cooldown_until = cooldown_until

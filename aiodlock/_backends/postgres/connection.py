@@ -121,7 +121,7 @@ class PostgresDatabase:
             self.schema = await connection.fetchval(_FIND_SCHEMA)
 
     @asynccontextmanager
-    async def open_connection(self, timeout: float) -> AsyncIterator[Any]:
+    async def temporary_connection(self, timeout: float) -> AsyncIterator[Any]:
         """Provide a temporary connection, and limit the whole block to `timeout` seconds.
 
         Errors, including those from the block, are converted by `translate_error()`.

@@ -42,10 +42,10 @@ async def connect_to_any(
     finally:
         for attempt in attempts:
             attempt.cancel()
-            attempt.add_done_callback(_discard_connection)
+            attempt.add_done_callback(_close_losing_connection)
 
 
-def _discard_connection(attempt: asyncio.Task[Any]) -> None:
+def _close_losing_connection(attempt: asyncio.Task[Any]) -> None:
     if not attempt.cancelled() and not attempt.exception():
         attempt.result().terminate()
 

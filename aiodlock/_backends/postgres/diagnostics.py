@@ -30,14 +30,14 @@ SELECT current_setting('server_version') AS version,
 
 async def diagnose(database: PostgresDatabase, timeout: float) -> list[tuple[str, str]]:
     """Check the database, and return `(finding ID, text)` pairs."""
-    async with database.open_connection(timeout) as connection:
+    async with database.temporary_connection(timeout) as connection:
         await database.pin_schema(connection)
         facts = dict(
             await connection.fetchrow(_FACTS_QUERY, database.schema), schema=database.schema
         )
         facts["has_dedicated_session"] = await database.has_dedicated_session(connection)
     return [
-        *_check_server(facts),
+        *_check_version_and_durability(facts),
         *_check_schema_and_idle_timeout(facts),
         *_check_privileges_pooler_and_vacuum(facts),
     ]
@@ -56,7 +56,7 @@ def _check_schema_and_idle_timeout(facts: Mapping[str, Any]) -> Iterator[tuple[s
         yield "postgres-no-idle-timeout", "idle_in_transaction_session_timeout is 0"
 
 
-def _check_server(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _check_version_and_durability(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     yield (
         "postgres-read-only" if facts["is_read_only"] else "server",
         f"PostgreSQL {facts['version']}",

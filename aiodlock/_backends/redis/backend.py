@@ -19,7 +19,7 @@ from ..._core.backend import (
     NotOwned,
     OnceResult,
     Refused,
-    Released,
+    ReleaseResult,
     SupportsDowngrade,
     SupportsHandOver,
     SupportsQueue,
@@ -88,8 +88,8 @@ class RedisBackend(
         self._context = ClientContext(
             prefix,
             client_id,
-            on_holder_seen=self._on_holder_seen,
-            on_release=self._on_release_reply,
+            on_holder_seen=self._wake_holder_if_waiting,
+            on_release=self._wake_holder_after_release,
         )
         self._servers = [server]
         self._prefix = prefix
@@ -189,7 +189,7 @@ class RedisBackend(
             if is_owned:
                 return deadline
             if not isinstance(current_value, Exception):
-                self._on_holder_seen(current_value := decode_optional_text(current_value))
+                self._wake_holder_if_waiting(current_value := decode_optional_text(current_value))
                 return NotOwned(current_value)
             result = translate_error(current_value, lease.acquisition.name)
             result.__cause__ = current_value
@@ -202,7 +202,7 @@ class RedisBackend(
         timeout: float,
         cooldown_until: float | None = None,
         retry: bool = True,
-    ) -> Released:
+    ) -> ReleaseResult:
         make_call = get_release_call_factory(
             is_shared=acquisition.is_shared, cooldown_until=cooldown_until
         )
@@ -210,7 +210,7 @@ class RedisBackend(
         try:
             reply = await self._executor.execute(call, timeout, retry=retry)
         except WrongLockTypeError:
-            return Released(
+            return ReleaseResult(
                 False, NOT_A_LOCK, self._context.get_or_create_state(acquisition).release_count > 1
             )
         except TransientError:
@@ -233,7 +233,7 @@ class RedisBackend(
 
     async def force_release(
         self, name: str, token: str, *, is_shared: bool, timeout: float
-    ) -> Released:
+    ) -> ReleaseResult:
         target: Acquisition[AcquisitionState] = Acquisition(name, token, is_shared)
         call = get_release_call_factory(is_shared=is_shared, cooldown_until=None)(
             target, self._context
@@ -241,7 +241,7 @@ class RedisBackend(
         try:
             return call.parse_reply(await self._executor.execute(call, timeout, retry=True))
         except WrongLockTypeError:
-            return Released(False, NOT_A_LOCK, target.get_backend_state().release_count > 1)
+            return ReleaseResult(False, NOT_A_LOCK, target.get_backend_state().release_count > 1)
 
     async def downgrade(
         self, acquisition: Acquisition[AcquisitionState], *, timeout: float
@@ -256,14 +256,18 @@ class RedisBackend(
     async def hand_over(
         self, lease: LeaseRef[AcquisitionState], ticket: str, *, ttl_ms: int, timeout: float
     ) -> NotOwned | None:
-        return await self._end_lease(lease, build_hand_over_call(lease, ticket, ttl_ms), timeout)
+        return await self._execute_lease_ending_call(
+            lease, build_hand_over_call(lease, ticket, ttl_ms), timeout
+        )
 
     async def store_result(
         self, lease: LeaseRef[AcquisitionState], result: OnceResult, *, timeout: float
     ) -> NotOwned | None:
-        return await self._end_lease(lease, build_store_result_call(lease, result), timeout)
+        return await self._execute_lease_ending_call(
+            lease, build_store_result_call(lease, result), timeout
+        )
 
-    async def _end_lease(
+    async def _execute_lease_ending_call(
         self, lease: LeaseRef[AcquisitionState], call: ScriptCall, timeout: float
     ) -> NotOwned | None:
         state = self._context.get_or_create_state(lease.acquisition)
@@ -339,13 +343,13 @@ class RedisBackend(
     # These callbacks run when a reply or message is read, not in the calling task. Cancelling one
     # caller therefore cannot prevent another waiter from being woken.
 
-    def _on_release_reply(self, status: int, current_value: str) -> None:
+    def _wake_holder_after_release(self, status: int, current_value: str) -> None:
         if status == 0:
-            self._on_holder_seen(current_value)
+            self._wake_holder_if_waiting(current_value)
         else:
             self._wake_waiter(tokens.parse_owner_token(current_value))
 
-    def _on_holder_seen(self, current_value: str | None) -> None:
+    def _wake_holder_if_waiting(self, current_value: str | None) -> None:
         """Wake the local waiter, if any, that the server reports as the lock's new holder.
 
         The waiter is not marked as notified, so that `acquire` can detect the missing Pub/Sub

@@ -22,7 +22,7 @@ from ..._core.backend import (
     OnceAcquisition,
     OnceResult,
     Refused,
-    Released,
+    ReleaseResult,
     TicketAcquisition,
 )
 from ..._core.errors import CachedResultFound, LeaseLostError, LostReason
@@ -241,9 +241,9 @@ class ReleaseCall(ScriptCall):
         if isinstance(reply, list) and reply[1] is not None:
             self._context.on_release(reply[0], decode_text(reply[1]))
 
-    def parse_reply(self, reply: list[Any]) -> Released:
+    def parse_reply(self, reply: list[Any]) -> ReleaseResult:
         current_value = None if reply[0] == 2 else decode_optional_text(reply[1])
-        return Released(reply[0] == 1, current_value, self._state.release_count > 1)
+        return ReleaseResult(reply[0] == 1, current_value, self._state.release_count > 1)
 
 
 class SharedReleaseCall(ReleaseCall):
@@ -260,13 +260,13 @@ class SharedReleaseCall(ReleaseCall):
     def on_reply(self, connection_id: int, reply: Any) -> None:
         wake_listed_waiters(self._context, reply)
 
-    def parse_reply(self, reply: list[Any]) -> Released:
+    def parse_reply(self, reply: list[Any]) -> ReleaseResult:
         """Return whether the caller's lease was released.
 
         The result does not report other holders. A read-write lock or semaphore can have many
         holders, so their presence does not mean that the caller lost its lease.
         """
-        return Released(reply[0] == 1, None, self._state.release_count > 1)
+        return ReleaseResult(reply[0] == 1, None, self._state.release_count > 1)
 
 
 class ReleaseWithCooldownCall(ReleaseCall):

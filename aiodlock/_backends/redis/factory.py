@@ -137,7 +137,7 @@ class RedisFactory(BackendFactory):
         if self._client_factory is not None:
             self.redis = self._client_factory()
 
-    def after_fork(self) -> object:
+    def detach_inherited_resources(self) -> object:
         parent_client = self.redis
         self._is_inherited = self._client_factory is None
         self.recreate_resources()
@@ -190,8 +190,8 @@ class QuorumFactory(BackendFactory):
         for factory in self._node_factories:
             factory.recreate_resources()
 
-    def after_fork(self) -> object:
-        return [factory.after_fork() for factory in self._node_factories]
+    def detach_inherited_resources(self) -> object:
+        return [factory.detach_inherited_resources() for factory in self._node_factories]
 
     async def aclose(self) -> None:
         # The exit stack closes the client of every node, even if closing one of them fails.
@@ -206,7 +206,7 @@ def from_url(url: str) -> RedisFactory:
     return RedisFactory(client_factory(), client_factory=client_factory, url=url)
 
 
-def validate_quorum_nodes(nodes: object) -> list[RedisFactory]:
+def create_quorum_node_factories(nodes: object) -> list[RedisFactory]:
     """Validate the nodes of a quorum, and return a factory for each node.
 
     Issue a warning if the number of nodes is even.
@@ -243,10 +243,10 @@ def create_client(url: str) -> Redis:
         )
     if url.startswith("memory://"):
         return _create_memory_client(url.removeprefix("memory://"))
-    return create_server_client(url)
+    return create_real_redis_client(url)
 
 
-def create_server_client(url: str) -> Redis:
+def create_real_redis_client(url: str) -> Redis:
     """Return a new redis-py client for the server at `url`.
 
     Raises:

@@ -25,7 +25,7 @@ from ..._core.backend import (
     NameListing,
     NotOwned,
     Refused,
-    Released,
+    ReleaseResult,
     SupportsQueue,
     TransientError,
     Waiter,
@@ -135,7 +135,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         timeout: float,
         cooldown_until: float | None = None,
         retry: bool = True,
-    ) -> Released:
+    ) -> ReleaseResult:
         contender = acquisition.get_backend_state()
         contender.is_abandoned = True
         if (
@@ -146,7 +146,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             # `run()` uses a cooldown to back off after a failure. Keep the znode until the cooldown
             # ends.
             contender.expire_at(cooldown_until)
-            return Released(True, None, False)
+            return ReleaseResult(True, None, False)
         # If the release has not succeeded within `timeout`, the contender keeps trying to delete
         # the znode in the background.
         contender.expire_at(clock.now() + timeout)
@@ -156,10 +156,10 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
 
     async def force_release(
         self, name: str, token: str, *, is_shared: bool, timeout: float
-    ) -> Released:
+    ) -> ReleaseResult:
         contender = ZooKeeperContender(token, self._requests, self._wake_waiter)
 
-        async def release() -> Released:
+        async def release() -> ReleaseResult:
             contender.attach_to_queue(
                 LockQueue(self._get_or_create_any_session(), self.get_storage_key(name))
             )
@@ -200,7 +200,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
 
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
         session = await self._request(
-            "doctor", self._ensure_connected_session(clock.to_milliseconds(ttl)), timeout
+            "doctor", self._ensure_session_for_ttl(clock.to_milliseconds(ttl)), timeout
         )
         try:
             config = await self._send_read_request("doctor", protocol.GET_CONFIG, timeout)
@@ -266,12 +266,12 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         return await self._request_with_retry(name, read, timeout)
 
     async def _get_or_create_queue(self, name: str, ttl_ms: int) -> LockQueue:
-        session = await self._ensure_connected_session(ttl_ms)
+        session = await self._ensure_session_for_ttl(ttl_ms)
         if (session, name) not in self._queues:
             self._queues[session, name] = LockQueue(session, self.get_storage_key(name))
         return self._queues[session, name]
 
-    async def _ensure_connected_session(self, ttl_ms: int) -> ZooKeeperSession:
+    async def _ensure_session_for_ttl(self, ttl_ms: int) -> ZooKeeperSession:
         """Return a connected session whose timeout is long enough for `ttl_ms`."""
         capped_sessions = (
             candidate

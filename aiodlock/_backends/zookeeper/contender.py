@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from ..._core import clock, tokens
-from ..._core.backend import Granted, NotOwned, Refused, Released, TransientError
+from ..._core.backend import Granted, NotOwned, Refused, ReleaseResult, TransientError
 from ..inflight import InflightRequests
 from . import protocol
 from .lock_queue import LockQueue, LockZnode, parse_znode
@@ -133,18 +133,18 @@ class ZooKeeperContender:
             self._expires_at = max(self._expires_at, clock.now() + ttl_ms / 1000)
         return deadline
 
-    async def release(self) -> Released:
+    async def release(self) -> ReleaseResult:
         queue = self.queue
         # There is no znode. Return without taking the mutex, which may be held by an acquire
         # attempt that is still connecting.
         if queue is None:
-            return Released(False, None, self._delete_was_sent)
+            return ReleaseResult(False, None, self._delete_was_sent)
         async with self._mutex:
             had_znode, was_retried = self.has_znode, self._delete_was_sent
             removed = await self._delete_znode()
             if removed or not had_znode or queue.session.has_ended:
-                return Released(removed, None, was_retried)
-            return Released(
+                return ReleaseResult(removed, None, was_retried)
+            return ReleaseResult(
                 False,
                 await _fetch_holder(queue, await queue.session.ensure_connected()),
                 was_retried,

@@ -82,7 +82,7 @@ def is_member(record: HolderRecord) -> bool:
 
 class _MembershipPolicy(SharedLockPolicy):
     def create_acquisition(self, name: str, holder: str, number: int) -> Acquisition:
-        return super().create_acquisition(name, holder, tokens.mark_as_partition_member(number))
+        return super().create_acquisition(name, holder, tokens.to_partition_token_number(number))
 
 
 _MEMBERSHIP_POLICY: Final = _MembershipPolicy(tokens.READ_SUFFIX)

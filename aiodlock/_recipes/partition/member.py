@@ -90,7 +90,7 @@ class PartitionMember:
             item_source.reload_periodically,
             item_source.announce_changes,
             item_source.poll_for_announcements,
-            self._claim_orphaned_items,
+            self._run_orphaned_item_loop,
         )
         try:
             async with self._tasks:
@@ -184,7 +184,7 @@ class PartitionMember:
             len(self._item_source.locks), len(member_tokens), member_tokens.index(lease.owner_token)
         )
         target_count += len(self._extra_items.intersection(self._list_assigned_items()))
-        self._stop_workers(self._list_assigned_items()[target_count:])
+        self._cancel_workers(self._list_assigned_items()[target_count:])
         next_search_at = await self._acquire_free_items(target_count)
         return max(_MIN_BALANCE_INTERVAL_S, min(deadline, next_search_at) - clock.now())
 
@@ -220,7 +220,7 @@ class PartitionMember:
                 break
         return min(self._get_unassigned_check_times().values(), default=math.inf)
 
-    async def _claim_orphaned_items(self) -> None:
+    async def _run_orphaned_item_loop(self) -> None:
         """Acquire items that have had no owner for a long time, even if that exceeds the quota.
 
         An item can stay without an owner if it is missing from the other members' item lists.
@@ -258,11 +258,14 @@ class PartitionMember:
         An item is left out if this member started a worker for it during the inspection.
         """
         async with asyncio.TaskGroup() as tasks:
-            checks = {name: tasks.create_task(self._is_free(name)) for name in item_names}
+            checks = {
+                name: tasks.create_task(self._check_if_free_or_reschedule(name))
+                for name in item_names
+            }
         unassigned = self._get_unassigned_check_times()
         return [name for name, check in checks.items() if check.result() and name in unassigned]
 
-    async def _is_free(self, name: str) -> bool:
+    async def _check_if_free_or_reschedule(self, name: str) -> bool:
         """Return whether an item's lock is free. If the lock is held, schedule another check.
 
         The checks back off while the group's members and items stay unchanged. The next check is
@@ -291,7 +294,7 @@ class PartitionMember:
         return max(_BALANCE_INTERVAL_S, len(self._item_source.locks) / _MAX_INSPECTIONS_PER_S)
 
     def _on_items_changed(self) -> None:
-        self._stop_workers(
+        self._cancel_workers(
             name for name in self._list_assigned_items() if name not in self._item_source.locks
         )
         self._restart_free_item_search()
@@ -337,7 +340,7 @@ class PartitionMember:
         self._workers[name] = worker, task
         return worker
 
-    def _stop_workers(self, item_names: Iterable[str]) -> None:
+    def _cancel_workers(self, item_names: Iterable[str]) -> None:
         for name in item_names:
             worker, task = self._workers[name]
             worker.is_stopping = True

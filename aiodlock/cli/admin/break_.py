@@ -11,7 +11,7 @@ from aiodlock._core.backend import HolderRecord
 from aiodlock.cli.admin.formatting import (
     LockReport,
     check_key_is_lock,
-    format_holder,
+    format_holder_id,
     format_report,
     full_report_to_json,
     print_json,
@@ -21,7 +21,7 @@ from aiodlock.cli.admin.formatting import (
 )
 from aiodlock.cli.admin.queries import AdminClient, open_admin_client
 from aiodlock.cli.errors import CommandError, ExitCode
-from aiodlock.cli.options import add_connection_options, configure_logging
+from aiodlock.cli.options import add_common_options, configure_logging
 from aiodlock.cli.terminal import format_name_for_display
 
 _EXIT_DECLINED: Final = 1
@@ -54,7 +54,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         help="break only the lease with this fencing token, as printed by `aiodlock show`",
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
-    add_connection_options(parser)
+    add_common_options(parser)
     parser.set_defaults(run=_run)
 
 
@@ -152,7 +152,8 @@ async def _break_leases(args: argparse.Namespace, leases: tuple[HolderRecord, ..
 
 def _print_json_result(broken: list[HolderRecord], report: LockReport) -> None:
     entries = [
-        {"holder": format_holder(lease), "fencing_token": lease.fencing_token} for lease in broken
+        {"holder": format_holder_id(lease), "fencing_token": lease.fencing_token}
+        for lease in broken
     ]
     print_json({"broken": entries, "now": full_report_to_json(report)})
 

@@ -196,7 +196,10 @@ def format_report(report: LockReport, *, max_waiters: int | None = None) -> list
         ("key", escape_control_chars(report.key)),
     ]
     fields.append(
-        ("state", format_state_column(report) if is_held else _describe_free_state(report))
+        (
+            "state",
+            format_state_column(report) if is_held else _describe_state_without_holder(report),
+        )
     )
     if snapshot.foreign_type:
         fields.append(("key holds", describe_key_type(snapshot.foreign_type)))
@@ -233,7 +236,9 @@ def summarize_report(report: LockReport) -> str:
             if first.ttl_left is None
             else f"expires in {format_duration(first.ttl_left)}"
         )
-        holder = escape_control_chars(format_holder(first)) + _format_other_holder_count(snapshot)
+        holder = escape_control_chars(format_holder_id(first)) + _format_other_holder_count(
+            snapshot
+        )
         return f"held by {holder}, {ttl}, {snapshot.waiters} waiting"
     if snapshot.guard_pids:
         return f"guarded by {_describe_blocking_transaction(snapshot.guard_pids[0])}"
@@ -273,7 +278,7 @@ def full_report_to_json(report: LockReport) -> dict[str, Any]:
     """Return the output of `show --json`: the `ls --json` entry, plus waiters and quorum nodes."""
     queue = [
         {
-            "holder": _format_waiter(waiter.token),
+            "holder": _parse_waiter_holder_id(waiter.token),
             "waited": waiter.waited,
             "alive_for": waiter.ttl_left,
         }
@@ -292,7 +297,7 @@ def full_report_to_json(report: LockReport) -> dict[str, Any]:
     return report_to_json(report) | {"queue": queue, "nodes": nodes}
 
 
-def format_holder(record: HolderRecord) -> str:
+def format_holder_id(record: HolderRecord) -> str:
     """Return the holder ID for display. This is the public part of the lease's owner token."""
     if tokens.parse_lock_value(record.value):
         return tokens.parse_holder(record.owner_token)
@@ -307,7 +312,7 @@ def _is_cooldown(record: HolderRecord) -> bool:
     return record.owner_token == tokens.make_cooldown_token(record.owner_token)
 
 
-def _format_waiter(token: str) -> str:
+def _parse_waiter_holder_id(token: str) -> str:
     parsed = tokens.parse_lock_value(tokens.format_lock_value(token, 0))
     return parsed.holder if parsed else "(unknown)"
 
@@ -319,16 +324,16 @@ def _format_holder_column(report: LockReport) -> str:
         return (
             "unknown"
             if report.snapshot.undecided
-            else "none" + _format_no_majority_note(report.snapshot)
+            else "none" + _format_minority_holder_note(report.snapshot)
         )
     return _summarize_holders(report.snapshot)
 
 
 def _summarize_holders(snapshot: LockSnapshot) -> str:
     """Return the shortened ID of the first holder, followed by the number of other holders."""
-    return format_short_holder_id(format_holder(snapshot.holders[0])) + _format_other_holder_count(
-        snapshot
-    )
+    return format_short_holder_id(
+        format_holder_id(snapshot.holders[0])
+    ) + _format_other_holder_count(snapshot)
 
 
 def format_short_holder_id(holder: str) -> str:
@@ -340,15 +345,15 @@ def _format_other_holder_count(snapshot: LockSnapshot) -> str:
     return f" and {snapshot.holder_count - 1} more" if snapshot.holder_count > 1 else ""
 
 
-def _describe_free_state(report: LockReport) -> str:
+def _describe_state_without_holder(report: LockReport) -> str:
     if report.snapshot.undecided:
         return "unknown (the lock may be held on unreachable nodes)"
     if report.is_free:
-        return "free" + _format_no_majority_note(report.snapshot)
+        return "free" + _format_minority_holder_note(report.snapshot)
     return f"not held, reserved for the first waiter ({report.kind})"
 
 
-def _format_no_majority_note(snapshot: LockSnapshot) -> str:
+def _format_minority_holder_note(snapshot: LockSnapshot) -> str:
     votes = snapshot.votes.values()
     holding_nodes = sum(isinstance(vote, LockSnapshot) and bool(vote.holders) for vote in votes)
     return (
@@ -367,7 +372,7 @@ def _build_holder_fields(record: HolderRecord) -> list[tuple[str, str]]:
     if is_ticket(record.value):
         state_note = " (being transferred; waiting for another process to adopt it)"
     return [
-        ("holder", escape_control_chars(format_holder(record)) + access_note + state_note),
+        ("holder", escape_control_chars(format_holder_id(record)) + access_note + state_note),
         (
             "  ttl",
             _format_ttl(record) + (" (never expires)" if record.ttl_left is None else ""),
@@ -386,7 +391,7 @@ def _format_queue(snapshot: LockSnapshot, max_waiters: int | None) -> list[str]:
     rows = []
     for position, waiter in enumerate(snapshot.queue[:max_waiters], 1):
         access = tokens.parse_access_mode(waiter.token)
-        label = escape_control_chars(_format_waiter(waiter.token)) + (
+        label = escape_control_chars(_parse_waiter_holder_id(waiter.token)) + (
             f", {access}" if access else ""
         )
         cells = (
@@ -434,7 +439,7 @@ def _build_quorum_node_cells(vote: LockSnapshot | Exception) -> list[TableCell]:
 
 def _holder_to_json(record: HolderRecord) -> dict[str, Any]:
     return {
-        "holder": format_holder(record),
+        "holder": format_holder_id(record),
         "ttl_left": record.ttl_left,
         "fencing_token": record.fencing_token,
         "held_for": record.held_for,
@@ -442,7 +447,7 @@ def _holder_to_json(record: HolderRecord) -> dict[str, Any]:
     }
 
 
-def summarize_partition_group(
+def build_partition_assignments(
     group: LockReport, reports: Iterable[LockReport]
 ) -> list[PartitionAssignment]:
     """Return which items each member of a partition group holds, based on the locks in `reports`.
@@ -451,7 +456,7 @@ def summarize_partition_group(
     by former members that still hold items.
     """
     members, item_prefix = (
-        [format_holder(record) for record in list_members_by_age(group.snapshot)],
+        [format_holder_id(record) for record in list_members_by_age(group.snapshot)],
         f"{group.name}:",
     )
     items_by_holder: dict[str, list[str]] = {member: [] for member in members}
@@ -461,7 +466,7 @@ def summarize_partition_group(
             and report.kind == "lock"
             and report.snapshot.holders
         ):
-            holder = format_holder(report.snapshot.holders[0])
+            holder = format_holder_id(report.snapshot.holders[0])
             items_by_holder.setdefault(holder, []).append(report.name.removeprefix(item_prefix))
     count, quotas = sum(map(len, items_by_holder.values())), dict.fromkeys(items_by_holder, 0)
     # A client may join a group more than once, so add up the quotas of all its memberships.

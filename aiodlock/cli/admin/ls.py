@@ -22,9 +22,14 @@ from aiodlock.cli.admin.formatting import (
     print_status,
     report_to_json,
 )
-from aiodlock.cli.admin.queries import AdminClient, LockListing, list_locks, open_admin_client
+from aiodlock.cli.admin.queries import (
+    AdminClient,
+    LockListing,
+    list_locks_and_partitions,
+    open_admin_client,
+)
 from aiodlock.cli.options import (
-    add_connection_options,
+    add_common_options,
     configure_logging,
     get_urls,
     parse_seconds,
@@ -81,7 +86,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         " the previous refresh took. With --json, each refresh prints one line",
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
-    add_connection_options(parser)
+    add_common_options(parser)
     parser.set_defaults(run=_run)
 
 
@@ -109,10 +114,10 @@ def _run(args: argparse.Namespace) -> int:
 async def _run_async(args: argparse.Namespace) -> int:
     async with open_admin_client(args) as admin:
         if args.watch is not None:
-            with _stop_on_signal() as stopped, _open_watch_display(args) as show:
+            with _cancel_on_signal() as stopped, _open_watch_display(args) as show:
                 await _watch(admin, args, stopped, show)
             return 0
-        listing = await list_locks(admin, args.pattern, limit=args.limit)
+        listing = await list_locks_and_partitions(admin, args.pattern, limit=args.limit)
     if args.json:
         print_json(_listing_to_json(listing, args))
     else:
@@ -133,7 +138,10 @@ async def _watch(
     If the first query cannot reach the server, this function raises the error. If a later query
     cannot, the previous list is displayed together with the error message.
     """
-    listing, error_message = await list_locks(admin, args.pattern, limit=args.limit), ""
+    listing, error_message = (
+        await list_locks_and_partitions(admin, args.pattern, limit=args.limit),
+        "",
+    )
     elapsed = 0.0
     while not stopped.is_set():
         show(listing, error_message)
@@ -142,14 +150,17 @@ async def _watch(
         await asyncio.sleep(max(args.watch, elapsed))
         started_at = time.monotonic()
         try:
-            listing, error_message = await list_locks(admin, args.pattern, limit=args.limit), ""
+            listing, error_message = (
+                await list_locks_and_partitions(admin, args.pattern, limit=args.limit),
+                "",
+            )
         except ServerUnreachable as error:
             error_message = str(error)
         elapsed = time.monotonic() - started_at
 
 
 @contextlib.contextmanager
-def _stop_on_signal() -> Iterator[asyncio.Event]:
+def _cancel_on_signal() -> Iterator[asyncio.Event]:
     """Cancel the `with` block on SIGINT or SIGTERM, and suppress the resulting `CancelledError`.
 
     The signal also sets the yielded event. The caller must check this event, because redis-py

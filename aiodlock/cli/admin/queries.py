@@ -12,7 +12,11 @@ from typing import Final
 
 from aiodlock import LockClient, LockError, QuorumError
 from aiodlock._core.backend import NoMajorityError, TransientError
-from aiodlock.cli.admin.formatting import LockReport, PartitionAssignment, summarize_partition_group
+from aiodlock.cli.admin.formatting import (
+    LockReport,
+    PartitionAssignment,
+    build_partition_assignments,
+)
 from aiodlock.cli.options import (
     REQUEST_TIMEOUT_S,
     create_client_from_args,
@@ -122,7 +126,7 @@ async def open_admin_client(args: argparse.Namespace) -> AsyncIterator[AdminClie
         raise to_command_error(error, urls) from error
 
 
-async def list_locks(admin: AdminClient, pattern: str, *, limit: int) -> LockListing:
+async def list_locks_and_partitions(admin: AdminClient, pattern: str, *, limit: int) -> LockListing:
     """List the matching locks. For partition groups, also list the items of each member.
 
     Args:
@@ -145,5 +149,5 @@ async def list_locks(admin: AdminClient, pattern: str, *, limit: int) -> LockLis
             group_listing = await admin.fetch_listing(
                 f"{glob.escape(group.name)}:*", _MAX_PARTITION_ITEMS
             )
-        assignments += summarize_partition_group(group, group_listing.reports)
+        assignments += build_partition_assignments(group, group_listing.reports)
     return replace(listing, assignments=tuple(assignments))

@@ -12,7 +12,7 @@ from aiodlock.cli.admin.formatting import (
     require_valid_name,
 )
 from aiodlock.cli.admin.queries import open_admin_client
-from aiodlock.cli.options import add_connection_options, configure_logging
+from aiodlock.cli.options import add_common_options, configure_logging
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -27,7 +27,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     )
     parser.add_argument("name", metavar="NAME", help="lock name")
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
-    add_connection_options(parser)
+    add_common_options(parser)
     parser.set_defaults(run=_run)
 
 

@@ -14,7 +14,7 @@ from aiodlock._core.acquire import OUTAGE_LOG_DELAY_S
 from aiodlock.cli.admin.formatting import (
     LockReport,
     check_key_is_lock,
-    format_holder,
+    format_holder_id,
     print_json,
     print_status,
     report_to_json,
@@ -24,7 +24,7 @@ from aiodlock.cli.admin.formatting import (
 from aiodlock.cli.admin.queries import AdminClient, open_admin_client
 from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.options import (
-    add_connection_options,
+    add_common_options,
     check_not_held_by_parent_run,
     configure_logging,
     log,
@@ -57,7 +57,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         help="maximum time to wait; use 0 to check only once (default: no limit)",
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
-    add_connection_options(parser)
+    add_common_options(parser)
     parser.set_defaults(run=_run)
 
 
@@ -121,7 +121,7 @@ class _LockPoller:
                 if report.is_free or now >= self._deadline:
                     return report
                 check_not_held_by_parent_run(
-                    report.name, (format_holder(record) for record in report.snapshot.holders)
+                    report.name, (format_holder_id(record) for record in report.snapshot.holders)
                 )
                 self._report_progress(report)
             await asyncio.sleep(min(compute_poll_delay(report), max(0.0, self._deadline - now)))

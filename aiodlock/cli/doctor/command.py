@@ -45,7 +45,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         epilog="Exit codes: 0 no problems or only notes, 1 warning, 2 danger, 64 usage error, 69"
         " server unreachable.",
     )
-    options.add_connection_options(parser)
+    options.add_common_options(parser)
     parser.add_argument(
         "--ttl",
         type=_parse_ttl,

@@ -14,7 +14,7 @@ from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.options import (
     REQUEST_TIMEOUT_S,
     HelpFormatter,
-    add_connection_options,
+    add_common_options,
     configure_logging,
     create_client_from_args,
     get_urls,
@@ -106,7 +106,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     _add_wait_options(parser)
     _add_lease_options(parser)
     _add_lock_type_options(parser)
-    add_connection_options(parser)
+    add_common_options(parser)
     parser.set_defaults(run=_run)
 
 

@@ -23,7 +23,7 @@ from aiodlock.cli.run.signals import (
     ControllingTerminal,
     SignalHandler,
     is_interactive,
-    suspend_process,
+    suspend_current_process,
 )
 
 _SHELL: Final = "/bin/sh"
@@ -167,7 +167,7 @@ class ChildProcess:
         if signum is Signals.SIGCHLD:
             self._poll_status()
         elif signum is Signals.SIGCONT:
-            self._resume()
+            self._resume_if_allowed()
         else:
             self._send_signal(signum)
 
@@ -240,16 +240,16 @@ class ChildProcess:
 
     def _suspend_self(self, signum: Signals) -> None:
         pgid = os.getpgrp() if self._terminal.reclaim() else 0
-        if suspend_process(pgid):
+        if suspend_current_process(pgid):
             return  # This process was resumed. The SIGCONT handler will resume the command.
         # The kernel did not suspend this process, because its process group is orphaned (no shell
         # controls it). Without a shell, the command would stay suspended forever, so resume it
         # here. If the command is waiting for the terminal, send SIGHUP first, as the kernel would.
         if signum in _TTY_ACCESS_SIGNALS:
             self._send_signal(Signals.SIGHUP)
-        self._resume()
+        self._resume_if_allowed()
 
-    def _resume(self) -> None:
+    def _resume_if_allowed(self) -> None:
         if self._terminal.was_requested:
             self._terminal.lend()
         if self._can_resume():

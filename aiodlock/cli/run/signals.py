@@ -147,7 +147,7 @@ def interrupt_process_group() -> None:
         os.killpg(os.getpgrp(), signal.SIGINT)
 
 
-def suspend_process(pgid: int) -> bool:
+def suspend_current_process(pgid: int) -> bool:
     """Suspend this process as Ctrl-Z does, until it receives SIGCONT.
 
     Args:

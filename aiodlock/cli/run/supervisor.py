@@ -56,7 +56,7 @@ async def run_once_with_lock(client: LockClient, lock: Lock, command: Sequence[s
         async with client:
             log.info("waiting for %r", lock.name)
             started_at = time.monotonic()
-            acquire_task = asyncio.ensure_future(_acquire(lock))
+            acquire_task = asyncio.ensure_future(_acquire_unless_held_by_parent(lock))
             try:
                 with signal_handler.forward_to(lambda _: acquire_task.cancel()):
                     lease = await acquire_task
@@ -112,7 +112,7 @@ async def run_periodically(
         return 128 + stopped_by[0]
 
 
-async def _acquire(lock: Lock) -> Lease:
+async def _acquire_unless_held_by_parent(lock: Lock) -> Lease:
     if os.environ.get(HOLDERS_ENV_VAR):
         with contextlib.suppress(ServerUnreachable):  # `acquire()` below handles an outage.
             info = await lock.inspect()
@@ -197,7 +197,7 @@ async def _stop_child(
         remaining = min(_LOST_GRACE_S, grace)
     log.error(
         "%s; sending SIGTERM to the command, then SIGKILL in %.1f s",
-        _describe_lease_loss(lease, lost_task),
+        _describe_stop_reason(lease, lost_task),
         remaining,
     )
     child.terminate()
@@ -215,14 +215,14 @@ async def _wait_for_exit_or_loss(
     await asyncio.wait(futures, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
 
 
-def _describe_lease_loss(lease: Lease, lost_task: asyncio.Task[LostReason | None]) -> str:
+def _describe_stop_reason(lease: Lease, lost_task: asyncio.Task[LostReason | None]) -> str:
     reason = lost_task.result() if lost_task.done() else None
     if reason is not None:
         token = lease.fencing_token
         return str(LeaseLostError(name=lease.name, fencing_token=token, reason=reason))
     explanation = (
         "it could not be extended"
-        if get_controller(lease).needs_extension()
+        if get_controller(lease).should_keep_extending()
         else "of the --max-hold limit"
     )
     return f"the lease on {lease.name!r} expires in {lease.remaining:.1f} s because {explanation}"

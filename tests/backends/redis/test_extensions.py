@@ -141,9 +141,9 @@ async def test_lease_of_a_closing_client_is_extended_only_until_released(locks: 
         async with locks.lock("n") as lease:
             controller = get_controller(lease)
             controller.mark_lost(LostReason.CLOSED, cancel_scopes=False)
-            assert controller.needs_extension()
+            assert controller.should_keep_extending()
             controller.mark_released()
-            assert not controller.needs_extension()
+            assert not controller.should_keep_extending()
 
 
 async def test_released_lease_is_not_extended(

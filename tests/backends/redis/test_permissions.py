@@ -230,7 +230,7 @@ async def test_permission_revoked_while_holding_is_reported_on_release(
             await lease.release()
         for key in ("aiodlock:{a}", "aiodlock:{b}"):
             assert 0 < await redis.pttl(key) <= TTL_S * 1000
-        assert not any(get_controller(each).needs_extension() for each in (lease, scoped))
+        assert not any(get_controller(each).should_keep_extending() for each in (lease, scoped))
 
 
 def test_minimal_permissions_list_only_commands_that_scripts_use() -> None:

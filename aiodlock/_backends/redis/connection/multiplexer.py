@@ -110,7 +110,7 @@ class Multiplexer(asyncio.Protocol):
         call.on_sent(self.connection_id)
         if self._timer is None or self._timer_due_at > call.overdue_at:
             self._schedule_timer(call.overdue_at)
-        self._enqueue(call, call.encode_request(self.connection_id))
+        self._send_or_buffer(call, call.encode_request(self.connection_id))
         return reply
 
     def abort(self, cause: Exception | str) -> None:
@@ -129,7 +129,7 @@ class Multiplexer(asyncio.Protocol):
         self.close_task = self._loop.create_task(self._close(), name="aiodlock closing")
         self._on_lost(self)
 
-    def _enqueue(self, call: ScriptCall, packed: bytes) -> None:
+    def _send_or_buffer(self, call: ScriptCall, packed: bytes) -> None:
         """Send a request now if no other request is pending, or else add it to the next batch."""
         self._pending.append(call)
         self._write_buffer.append(packed)
@@ -194,7 +194,7 @@ class Multiplexer(asyncio.Protocol):
                 self._loading_scripts.discard(call.script)
             if type(reply) is list and call.is_valid_reply(reply):
                 self.has_replied = True
-            elif self._handle_invalid_reply(call, reply):
+            elif self._handle_error_or_invalid_reply(call, reply):
                 continue
             try:
                 call.on_reply(self.connection_id, reply)
@@ -205,7 +205,7 @@ class Multiplexer(asyncio.Protocol):
                 raise
             call.resolve(reply)
 
-    def _handle_invalid_reply(self, call: ScriptCall, reply: Any) -> bool:
+    def _handle_error_or_invalid_reply(self, call: ScriptCall, reply: Any) -> bool:
         """Handle an error reply or a malformed reply.
 
         Return True if the reply was fully handled here, or False if it must be passed on to the
@@ -241,7 +241,7 @@ class Multiplexer(asyncio.Protocol):
         """
         call.uses_eval = call.script not in self._loading_scripts
         self._loading_scripts.add(call.script)
-        self._enqueue(call, call.encode_request(self.connection_id, use_eval=call.uses_eval))
+        self._send_or_buffer(call, call.encode_request(self.connection_id, use_eval=call.uses_eval))
 
     def _schedule_timer(self, when: float) -> None:
         """Schedule the next timeout check for `when`, replacing any check already scheduled."""

@@ -175,16 +175,16 @@ class SentinelMonitor:
         timeout = _CHECK_TIMEOUT_S + (0 if self.address else _QUERY_TIMEOUT_S)
         with suppress(TimeoutError):
             async with _timeout_excluding_loop_stalls(timeout):
-                await self._query_majority(started_at)
+                await self._query_all_until_majority(started_at)
         self._discard_stale_reports(started_at)
         self._checked_at = started_at
-        self._warn_if_unreachable()
+        self._warn_if_all_unreachable()
 
-    async def _query_majority(self, started_at: float) -> None:
+    async def _query_all_until_majority(self, started_at: float) -> None:
         """Query every Sentinel, and wait until a majority has reported or all queries end."""
         unqueried = list(self._manager.sentinels)
         while True:
-            unqueried = [sentinel for sentinel in unqueried if not self._start_query(sentinel)]
+            unqueried = [sentinel for sentinel in unqueried if not self._try_start_query(sentinel)]
             running = [query for query in self._queries.values() if not query.done()]
             if not running or self._has_majority_reported(since=started_at):
                 return
@@ -194,7 +194,7 @@ class SentinelMonitor:
         count = sum(report.requested_at >= since for report in self._reports.values())
         return count > len(self._manager.sentinels) // 2
 
-    def _start_query(self, sentinel: Redis) -> bool:
+    def _try_start_query(self, sentinel: Redis) -> bool:
         """Query `sentinel`, or return False if its previous query is still running."""
         if sentinel in self._queries and not self._queries[sentinel].done():
             return False
@@ -269,7 +269,7 @@ class SentinelMonitor:
         if any(report.requested_at >= started_at for report in self._reports.values()):
             self._choose_primary()
 
-    def _warn_if_unreachable(self) -> None:
+    def _warn_if_all_unreachable(self) -> None:
         all_failed = len(self._errors) == len(self._manager.sentinels)
         if self.address and all_failed and not self._has_warned:
             self._has_warned = True

@@ -49,8 +49,12 @@ class StreamTransport:
         self._on_closed = on_closed
         self._write_queue: asyncio.Queue[bytes] = asyncio.Queue()
         self.tasks = [
-            asyncio.create_task(self._run_loop(self._read), name="aiodlock reader"),
-            asyncio.create_task(self._run_loop(self._send), name="aiodlock writer"),
+            asyncio.create_task(
+                self._repeat_until_closed(self._read_and_dispatch_reply), name="aiodlock reader"
+            ),
+            asyncio.create_task(
+                self._repeat_until_closed(self._send_next_queued_write), name="aiodlock writer"
+            ),
         ]
 
     def is_closing(self) -> bool:
@@ -59,13 +63,13 @@ class StreamTransport:
     def write(self, data: bytes) -> None:
         self._write_queue.put_nowait(data)
 
-    async def _read(self) -> None:
+    async def _read_and_dispatch_reply(self) -> None:
         self._on_replies([await self._borrowed.read()])
 
-    async def _send(self) -> None:
+    async def _send_next_queued_write(self) -> None:
         await self._borrowed.send(await self._write_queue.get())
 
-    async def _run_loop(self, step: Callable[[], Awaitable[None]]) -> None:
+    async def _repeat_until_closed(self, step: Callable[[], Awaitable[None]]) -> None:
         try:
             while True:
                 await step()

@@ -88,7 +88,7 @@ async def collect_facts(url: str, config: DiagnosticsConfig) -> ServerFacts:
 
 async def _run_probes(probe: ProbeConnection) -> None:
     facts = probe.facts
-    await _ping(probe)
+    await _log_in_and_ping(probe)
     with probe.record_parse_errors("INFO"):
         await _collect_info(probe)
     if facts.mode == "sentinel":
@@ -97,7 +97,7 @@ async def _run_probes(probe: ProbeConnection) -> None:
         ("TIME", _collect_initial_clock_offset),
         ("CONFIG GET", _collect_config),
         ("CLUSTER INFO", _collect_cluster_info),
-        ("EVALSHA", _collect_permissions),
+        ("EVALSHA", _collect_permissions_and_latency),
         ("PUBLISH", measure_notifications),
         ("SLOWLOG GET", _collect_slowlog),
         ("PUBSUB NUMSUB", _collect_sentinel_count),
@@ -124,7 +124,7 @@ async def _collect_cluster_info(probe: ProbeConnection) -> None:
         probe.facts.cluster = parse_info(reply or "")
 
 
-async def _collect_permissions(probe: ProbeConnection) -> None:
+async def _collect_permissions_and_latency(probe: ProbeConnection) -> None:
     await measure_latency(probe, await permissions.probe_permissions(probe))
 
 
@@ -153,7 +153,7 @@ def classify_error(error: BaseException, *, has_responded: bool) -> tuple[Failur
     return "unreachable", message
 
 
-async def _ping(probe: ProbeConnection) -> None:
+async def _log_in_and_ping(probe: ProbeConnection) -> None:
     """Log in and ping the server. A permission error from PING is ignored."""
     await probe.log_in()
     try:

@@ -105,11 +105,11 @@ async def _classify_keys(
             result.wrong_type.append(key)
         elif not suffix and key_type == "string":
             lock_keys.append(key)
-    await _find_foreign_locks(probe, lock_keys, result)
+    await _record_foreign_locks(probe, lock_keys, result)
     return True
 
 
-async def _find_foreign_locks(
+async def _record_foreign_locks(
     probe: ProbeConnection, lock_keys: Sequence[str], result: KeyScanResult
 ) -> None:
     # Read only the start of each value, because a value from another library may be very long.

@@ -16,7 +16,12 @@ def run_quorum_checks(nodes: Sequence[ServerFacts]) -> list[DiagnosticResult]:
     If there are no problems, return a single finding with the number of node failures that the
     quorum can tolerate.
     """
-    checks = (_check_availability, _check_node_count, _check_node_independence, _check_topology)
+    checks = (
+        _check_availability,
+        _check_node_count,
+        _check_node_independence,
+        _check_nodes_are_standalone,
+    )
     findings = [
         DiagnosticResult(finding_id, text, "")
         for check in checks
@@ -58,7 +63,7 @@ def _check_node_independence(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str
             yield "clock-skew", f"{pair} differ by {skew_s:.1f} s"
 
 
-def _check_topology(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
+def _check_nodes_are_standalone(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
     for node in nodes:
         if node.replicas or node.sentinel_count:
             yield "node-with-replicas", f"{node.address} has replicas or Sentinels"

@@ -41,7 +41,7 @@ from ...._core.backend import (
     NoMajorityError,
     NotOwned,
     Refused,
-    Released,
+    ReleaseResult,
     SupportsDowngrade,
     TransientError,
 )
@@ -220,15 +220,17 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         timeout: float,
         cooldown_until: float | None = None,
         retry: bool = True,
-    ) -> Released:
+    ) -> ReleaseResult:
         # `acquire` was never called for this acquisition, so there is nothing to release.
         if acquisition.backend_state is None:
-            return Released(False, None, False)
-        return await self._release(acquisition.backend_state, timeout, cooldown_until, retry=retry)
+            return ReleaseResult(False, None, False)
+        return await self._release_on_nodes(
+            acquisition.backend_state, timeout, cooldown_until, retry=retry
+        )
 
     async def force_release(
         self, name: str, token: str, *, is_shared: bool, timeout: float
-    ) -> Released:
+    ) -> ReleaseResult:
         if tokens.is_cooldown(token):
             # The lock is in cooldown. Each node may have a different fencing token in the lock's
             # value, so compare only the owner token.
@@ -236,16 +238,16 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         contender = QuorumContender(name, token, len(self._nodes), is_shared=is_shared)
         for node_state in contender.node_states:
             node_state.needs_release = True
-        return await self._release(contender, timeout, None, retry=True)
+        return await self._release_on_nodes(contender, timeout, None, retry=True)
 
-    async def _release(
+    async def _release_on_nodes(
         self,
         contender: QuorumContender,
         timeout: float,
         cooldown_until: float | None,
         *,
         retry: bool,
-    ) -> Released:
+    ) -> ReleaseResult:
         """Release on every node that may have the lease, without waiting for slow nodes.
 
         `timeout` limits only how long this method waits. The request to each node can keep running
@@ -255,7 +257,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         make_call = get_release_call_factory(
             is_shared=contender.is_shared, cooldown_until=cooldown_until
         )
-        round_: VotingRound[Released] = VotingRound(len(self._nodes), timeout)
+        round_: VotingRound[ReleaseResult] = VotingRound(len(self._nodes), timeout)
         for index, node_state in enumerate(contender.node_states):
             node_state.cancel_acquire()
             # Also send a release to a node that has an unanswered acquire request. That request may
@@ -269,7 +271,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 on_reply = partial(self._on_release_reply, contender, index, call, round_)
                 self._nodes[index].request(call, self._request_timeout, on_reply, retry=retry)
             else:
-                round_.vote(index, Released(False, None, False), is_yes=False)
+                round_.vote(index, ReleaseResult(False, None, False), is_yes=False)
         outcome = await round_.wait()
         if outcome == "unreachable":
             raise self._make_round_error(round_, _describe_release_reply)
@@ -284,7 +286,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         was_retried = was_released or any(released.was_retried for released in rejections)
         # Report failure only if the replies prove that fewer than a majority of the nodes had the
         # lease. If the replies do not settle the question, report success.
-        return Released(outcome != "no", current_value, was_retried)
+        return ReleaseResult(outcome != "no", current_value, was_retried)
 
     async def downgrade(
         self, acquisition: Acquisition[QuorumContender], *, timeout: float
@@ -513,7 +515,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         contender: QuorumContender,
         index: int,
         call: ReleaseCall,
-        round_: VotingRound[Released],
+        round_: VotingRound[ReleaseResult],
         reply: _NodeReply,
     ) -> None:
         if isinstance(reply, WrongLockTypeError):
@@ -622,5 +624,5 @@ def _describe_confirm_reply(result: int | str | None) -> str:
     return "held by this client" if isinstance(result, int) else _describe_lock_value(result)
 
 
-def _describe_release_reply(result: Released) -> str:
+def _describe_release_reply(result: ReleaseResult) -> str:
     return "released" if result.removed else _describe_lock_value(result.value)

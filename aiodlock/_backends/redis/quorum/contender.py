@@ -9,7 +9,7 @@ from ...._core.backend import Acquisition
 from ..commands import AcquireCall, AcquisitionState
 
 
-class NodeState:
+class NodeAcquisitionState:
     """The state of an acquisition on one node."""
 
     def __init__(self, acquisition: Acquisition[AcquisitionState]) -> None:
@@ -70,7 +70,8 @@ class QuorumContender:
     def __init__(self, name: str, token: str, node_count: int, *, is_shared: bool) -> None:
         self.is_shared = is_shared
         self.node_states = [
-            NodeState(Acquisition(name, token, is_shared=is_shared)) for _ in range(node_count)
+            NodeAcquisitionState(Acquisition(name, token, is_shared=is_shared))
+            for _ in range(node_count)
         ]
         self.fencing_token = 0  # 0 if fencing is off or no token has been chosen yet.
         self.is_released = False  # Once released, the lease must not be restored on any node.
