@@ -12,7 +12,7 @@ _MAX_NAME_BYTES: Final = 512
 _MAX_FENCING_TOKEN: Final = 2**63 - 1  # The largest value of a SQL BIGINT.
 
 
-class SupportsFencing(Protocol):
+class HasFencingToken(Protocol):
     """Any object that has a lock name and a fencing token, such as a `Lease`, `Term` or `Grant`."""
 
     @property
@@ -62,7 +62,7 @@ class StaleFenceError(LockError):
         self.stored_token = stored_token
 
 
-def to_grant(lease: SupportsFencing) -> Grant:
+def to_grant(lease: HasFencingToken) -> Grant:
     """Validate the lock name and fencing token of `lease`, and return them as a `Grant`."""
     try:
         return Grant(lease.name, lease.fencing_token)

@@ -13,7 +13,7 @@ from redis.asyncio.client import Pipeline
 from .._backends.redis.compat import check_resp3_support
 from .._backends.redis.connection.protocol import wrap_as_redis_error
 from .._backends.redis.connection.sentinel import execute_on_primary, uses_sentinel
-from ._grant import Grant, StaleFenceError, SupportsFencing, to_grant, validate_name
+from ._grant import Grant, HasFencingToken, StaleFenceError, to_grant, validate_name
 
 _MAX_PREFIX_BYTES: Final = 128
 _MIN_TTL_S: Final = 0.01
@@ -67,7 +67,7 @@ class RedisFence:
         """
         return f"{self._prefix}{{{name.translate(_ESCAPES)}}}"
 
-    async def claim(self, lease: SupportsFencing) -> None:
+    async def claim(self, lease: HasFencingToken) -> None:
         """Store the lease's fencing token in the fence. Call this before you read the data.
 
         You can call `claim` only once per lease. A second call raises `StaleFenceError`, whose
@@ -98,7 +98,7 @@ class RedisFence:
         if stored is not None:
             raise _make_stale_fence_error(grant, stored)
 
-    async def write(self, lease: SupportsFencing, *commands: Sequence[CommandArg]) -> list[Any]:
+    async def write(self, lease: HasFencingToken, *commands: Sequence[CommandArg]) -> list[Any]:
         """Run `commands` only if the fence still contains the lease's fencing token.
 
         The check and the commands run atomically in one script call. Checking the token with a
@@ -130,7 +130,7 @@ class RedisFence:
         return self.replies(lease, reply)
 
     def queue(
-        self, pipeline: Pipeline, lease: SupportsFencing, *commands: Sequence[CommandArg]
+        self, pipeline: Pipeline, lease: HasFencingToken, *commands: Sequence[CommandArg]
     ) -> None:
         """Add the equivalent of a `write` call to a pipeline. Does not contact the server.
 
@@ -155,7 +155,7 @@ class RedisFence:
         arguments = cast(Any, _build_write_args(grant, commands))
         pipeline.eval(_WRITE_SCRIPT, 1, self.key(grant.name), *arguments)
 
-    def replies(self, lease: SupportsFencing, reply: list[Any] | Exception) -> list[Any]:
+    def replies(self, lease: HasFencingToken, reply: list[Any] | Exception) -> list[Any]:
         """Return the command replies of a pipelined write, or raise if the write was rejected.
 
         Args:

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from aiodlock._backends.sql_adapters import Row, SqlAdapter, create_sql_adapter
 
-from ._grant import Grant, StaleFenceError, SupportsFencing, to_grant, validate_name
+from ._grant import Grant, HasFencingToken, StaleFenceError, to_grant, validate_name
 
 # PostgreSQL allows 63 bytes per identifier. Limit the table name to 58 bytes, to leave room for the
 # 5-byte suffix "_once" in the name of the table that `claim_once` uses.
@@ -110,7 +110,7 @@ class SqlFence:
                 continue
             await adapter.fetch_one(statement, ())
 
-    async def claim(self, connection: object, lease: SupportsFencing) -> None:
+    async def claim(self, connection: object, lease: HasFencingToken) -> None:
         """Store the lease's fencing token in the fence. Call this before you read the data.
 
         Runs one statement, or two if the claim is rejected. If another open transaction has claimed
@@ -143,7 +143,7 @@ class SqlFence:
         grant = to_grant(lease)
         await self._execute_or_raise_stale(connection, _CLAIM_SQL, grant)
 
-    async def check(self, connection: object, lease: SupportsFencing) -> None:
+    async def check(self, connection: object, lease: HasFencingToken) -> None:
         """Check that the fence still contains the lease's fencing token, and lock its row.
 
         If you run several transactions under one lease, call `claim` in the first transaction and

@@ -19,7 +19,7 @@ from .versions import extract_server_version, has_known_bugs
 _QUOTA_WARNING_RATIO: Final = 0.8
 
 
-class MemberStatus(NamedTuple):
+class EtcdMemberStatus(NamedTuple):
     """The status of one cluster member.
 
     A value that could not be read is "" or 0. `size` and `quota` are in bytes.
@@ -45,13 +45,13 @@ async def diagnose(
         timeout / 3,
     )
     unreachable = [str(error) for error in results if isinstance(error, TransientError)]
-    if not (members := [member for member in results if isinstance(member, MemberStatus)]):
+    if not (members := [member for member in results if isinstance(member, EtcdMemberStatus)]):
         raise TransientError("; ".join(unreachable))
     return build_findings(members, unreachable, ttl=ttl)
 
 
 def build_findings(
-    members: Sequence[MemberStatus], unreachable: Sequence[str], *, ttl: float
+    members: Sequence[EtcdMemberStatus], unreachable: Sequence[str], *, ttl: float
 ) -> list[tuple[str, str]]:
     """Build the `doctor` findings from the status or connection error of each etcd server."""
     return [
@@ -63,7 +63,7 @@ def build_findings(
 
 async def _probe_member(
     cluster_gateway: EtcdGateway, address: ServerAddress, prefix: str, timeout: float
-) -> MemberStatus:
+) -> EtcdMemberStatus:
     gateway = cluster_gateway.copy_for_member(address, timeout / 3)
     request = {"key": build_prefix_range(prefix)["key"], "count_only": True}
     voters, alarms = 0, []
@@ -89,7 +89,7 @@ async def _probe_member(
     finally:
         await gateway.aclose()
     gauges = dict(re.findall(r"^etcd_(\w+_bytes) ([\d.e+]+)$", metrics, re.MULTILINE))
-    return MemberStatus(
+    return EtcdMemberStatus(
         cluster_id=latest["header"].get("cluster_id", ""),
         voters=voters,
         version=extract_server_version(version),
@@ -102,7 +102,7 @@ async def _probe_member(
 
 
 def _check_version_and_ttl(
-    members: Sequence[MemberStatus], ttl: float
+    members: Sequence[EtcdMemberStatus], ttl: float
 ) -> Iterator[tuple[str, str]]:
     for version in sorted({member.version for member in members}):
         if not version:
@@ -113,7 +113,7 @@ def _check_version_and_ttl(
         yield "etcd-whole-seconds", f"a TTL of {ttl:g} s is rounded up to {round_up_ttl(ttl)} s"
 
 
-def _check_quota(members: Sequence[MemberStatus]) -> Iterator[tuple[str, str]]:
+def _check_quota(members: Sequence[EtcdMemberStatus]) -> Iterator[tuple[str, str]]:
     fullest = max(members, key=lambda member: member.quota and member.size / member.quota)
     if any(member.has_alarm for member in members):
         yield "etcd-quota-full", "the NOSPACE alarm is active"
@@ -132,7 +132,7 @@ def _check_quota(members: Sequence[MemberStatus]) -> Iterator[tuple[str, str]]:
 
 
 def _check_failover(
-    members: Sequence[MemberStatus], unreachable: Sequence[str]
+    members: Sequence[EtcdMemberStatus], unreachable: Sequence[str]
 ) -> Iterator[tuple[str, str]]:
     voters = members[0].voters
     yield from (("etcd-member-down", message) for message in unreachable)

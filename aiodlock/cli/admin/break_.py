@@ -15,7 +15,7 @@ from aiodlock.cli.admin.formatting import (
     format_report,
     full_report_to_json,
     print_json,
-    print_status,
+    print_notice,
     require_valid_name,
     summarize_report,
 )
@@ -68,7 +68,7 @@ def _run(args: argparse.Namespace) -> int:
     if not leases:
         return _report_no_lease_to_break(report, args)
     if not _confirm(report, args):
-        print_status(args, "aborted; no lease was broken")
+        print_notice(args, "aborted; no lease was broken")
         if args.json:
             _print_json_result([], report)
         return _EXIT_DECLINED
@@ -89,13 +89,13 @@ def _report_no_lease_to_break(report: LockReport, args: argparse.Namespace) -> i
         _print_json_result([], report)
     name = format_name_for_display(args.name)
     if not report.snapshot.holders:
-        print_status(args, f"nothing to break: {name} is {summarize_report(report)}")
+        print_notice(args, f"nothing to break: {name} is {summarize_report(report)}")
         return _EXIT_NOT_HELD
     reason = f"no current lease has fencing token {args.fencing_token}"
     current_tokens = ", ".join(
         str(lease.fencing_token or "none") for lease in report.snapshot.holders[:_MAX_ENTRIES_SHOWN]
     )
-    print_status(
+    print_notice(
         args,
         f"nothing to break: {reason}; {name} is {summarize_report(report)}"
         f" (current fencing token: {current_tokens})",
@@ -141,9 +141,9 @@ async def _break_leases(args: argparse.Namespace, leases: tuple[HolderRecord, ..
     name = format_name_for_display(args.name)
     if broken:
         subject = f"{len(broken)} of {len(leases)} leases" if len(leases) > 1 else "the lease"
-        print_status(args, f"broke {subject}; {name} is now {summarize_report(report)}")
+        print_notice(args, f"broke {subject}; {name} is now {summarize_report(report)}")
         return 0
-    print_status(
+    print_notice(
         args,
         f"nothing to break: the lease had already ended; {name} is now {summarize_report(report)}",
     )

@@ -119,7 +119,7 @@ class PartitionAssignment(TypedDict):
     names: list[str]
 
 
-def print_status(args: argparse.Namespace, text: str) -> None:
+def print_notice(args: argparse.Namespace, text: str) -> None:
     """Print a status message to stderr, unless `--quiet` is set."""
     if not args.quiet:
         print(f"aiodlock: {text}", file=sys.stderr, flush=True)

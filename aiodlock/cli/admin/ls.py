@@ -19,7 +19,7 @@ from aiodlock.cli.admin.formatting import (
     build_lock_row,
     format_assignments,
     print_json,
-    print_status,
+    print_notice,
     report_to_json,
 )
 from aiodlock.cli.admin.queries import (
@@ -123,7 +123,7 @@ async def _run_async(args: argparse.Namespace) -> int:
     else:
         print("\n".join(_format_listing(listing)))
         for text in _format_notes(listing, args):
-            print_status(args, text)
+            print_notice(args, text)
     return 0
 
 

@@ -16,7 +16,7 @@ from aiodlock.cli.admin.formatting import (
     check_key_is_lock,
     format_holder_id,
     print_json,
-    print_status,
+    print_notice,
     report_to_json,
     require_valid_name,
     summarize_report,
@@ -152,7 +152,7 @@ class _LockPoller:
         """Print the lock's state on the first call. After that, log when the holder changes."""
         owner = report.snapshot.holders[0].owner_token if report.snapshot.holders else ""
         if self._reported_owner is None:
-            print_status(
+            print_notice(
                 self._args,
                 f"waiting for {format_name_for_display(report.name)}: {summarize_report(report)}",
             )
@@ -164,9 +164,9 @@ class _LockPoller:
 def _report_result(args: argparse.Namespace, report: LockReport, waited: float) -> int:
     name = format_name_for_display(args.name)
     if report.is_free:
-        print_status(args, f"{name} is free after {format_duration(waited)}")
+        print_notice(args, f"{name} is free after {format_duration(waited)}")
         return 0
-    print_status(
+    print_notice(
         args,
         f"timed out waiting for {name} after {format_duration(waited)}: {summarize_report(report)}",
     )
