@@ -1,5 +1,5 @@
--- The procedure and functions that clients call. Their names include a version number, so that
--- clients of different versions can use the same tables at the same time.
+-- This file contains the procedure and functions that clients call, and their helpers. Their names
+-- contain a version number, so that different versions of aiodlock can share the same tables.
 
 -- Run a batch of calls in one transaction.
 --
@@ -18,9 +18,10 @@ DECLARE
   _must_last bool;
   _settings text;
 BEGIN
-  -- Use READ COMMITTED, because each statement must see the changes that were committed while it
-  -- waited for a row lock. This is why the entry point is a procedure. A function cannot switch the
-  -- isolation level, and a session setting would be lost behind a connection pooler.
+  -- Switch to READ COMMITTED, because each statement must see the changes that other transactions
+  -- committed while this one waited for a row lock. aiodlock_v1 is a procedure because a function
+  -- cannot switch the isolation level. Setting the level once per session would not work either,
+  -- because a connection pooler may run each transaction in a different session.
   IF current_setting('transaction_isolation') <> 'read committed' THEN
     COMMIT;
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
@@ -30,26 +31,31 @@ BEGIN
   _settings := set_config('enable_seqscan', 'off', true)
     || set_config('enable_bitmapscan', 'off', true)
     || set_config('plan_cache_mode', 'force_generic_plan', true)
-    -- Limit lock waits, so that a call that the client has abandoned cannot take effect much later.
+    -- Limit how long a statement waits for a row or table lock. Without a limit, a call could take
+    -- effect long after the client stopped waiting for the reply.
     || set_config('lock_timeout', CASE WHEN _skips THEN '2s' ELSE '200ms' END, true)
     || set_config('search_path', _schema || ', pg_temp', true)
     || set_config('client_min_messages', 'error', true);
 
   SELECT * INTO _answers, _must_last FROM aiodlock_v1_dispatch(_calls, _skips);
 
-  -- Decide whether the commit must be durable. Grants must survive a crash. Losing a poll or a
-  -- plain release is harmless, because any queue entry or lease that is left over simply expires.
+  -- Decide whether the commit must be durable, which means waiting until it is written to disk and
+  -- to any synchronous replica. A commit that grants a lock must be durable. A commit that only
+  -- updates a waiter's queue entry or ends a lease, with no other effect, can skip the wait. If a
+  -- crash undoes such a commit, any queue entry or lease that is left behind expires on its own.
   --
-  -- A retried call may find that its first attempt already succeeded, and change nothing. The
-  -- result is still durable. The retry locks a row, which counts as a write, so its commit waits
-  -- until the standby has received all earlier writes.
+  -- A retried call may find that its first attempt already committed, and report success without
+  -- updating any data. PostgreSQL does not wait for replicas when a transaction has written
+  -- nothing, so such a retry might seem to report success before the first attempt is replicated.
+  -- This cannot happen, because the retry takes a row lock, which PostgreSQL records as a write.
+  -- The retry's commit therefore waits until the synchronous replicas have all earlier writes.
   IF NOT _must_last THEN
     _settings := set_config('synchronous_commit', 'off', true);
   ELSIF current_setting('synchronous_commit') IN ('off', 'local') THEN
     _settings := set_config('synchronous_commit', 'on', true);
   END IF;
-  -- Enable warnings only for the commit. The client treats any warning as a sign that the standby
-  -- did not confirm the commit, so other warnings must not reach it.
+  -- PostgreSQL sends a warning if it stops waiting for a synchronous replica to confirm a commit.
+  -- The client assumes that every warning means this, so enable warnings only for the commit.
   _settings := set_config('client_min_messages', 'warning', true);
   -- Commit before replying, so that a client that does not read the reply cannot keep rows locked.
   COMMIT;
@@ -96,8 +102,8 @@ BEGIN
     WHILE _call[1] NOT IN ('inspect', 'names') LOOP
       SELECT * INTO _row FROM aiodlock_lease WHERE name = _call[2] AND seat = '' FOR NO KEY UPDATE;
       EXIT WHEN FOUND;
-      -- Initialize the waiter count from the queue. The queue can already have entries if someone
-      -- deleted the lock's main row manually.
+      -- Count the existing waiters instead of starting at 0. If someone deleted the lock's main row
+      -- by hand, the queue can still have entries for this lock.
       INSERT INTO aiodlock_lease (name, purge_at, waiters, kind)
       SELECT _call[2], aiodlock_v1_tomorrow(), count(*), coalesce(min(aiodlock_v1_kind(token)), '')
       FROM aiodlock_waiter WHERE name = _call[2]
@@ -138,14 +144,14 @@ BEGIN
   END IF;
   _answers := to_json(array_append(_replies, _results));
   IF _new_name_count > 0 OR _row.name IS NOT NULL AND random() < 0.02 THEN
-    -- Purge after all the calls have run. Purging does not lock rows in name order, so doing it
-    -- earlier could cause a deadlock.
+    -- Delete old rows only after all the calls have run. The calls take their row locks in name
+    -- order to prevent deadlocks, but aiodlock_v1_purge does not follow that order.
     PERFORM aiodlock_v1_purge(10 + 2 * _new_name_count);
   END IF;
 END $$;
 
--- Implement Lease.guard(). This locks the lease's row in the user's transaction, so that the lock
--- cannot be granted to another owner until the transaction ends.
+-- Implement Lease.guard(). Take a row lock on the lease's row, inside the application's own
+-- transaction. Until that transaction ends, the distributed lock cannot pass to another owner.
 --
 -- Return true if the lease is still held, and false if it is not. Return NULL if the row was
 -- locked, but the transaction's snapshot may be too old to show the current owner. The client must
@@ -165,10 +171,10 @@ BEGIN
     RETURN false;
   END IF;
   PERFORM pg_try_advisory_xact_lock_shared(aiodlock_v1_guard_id(_name, _seat));
-  -- If the client's machine dies, the row stays locked until the server notices, which takes two
-  -- hours by default. Change the TCP settings for this transaction to reduce that to 30 s (10 s of
-  -- idle time, followed by four keepalive probes at 5 s intervals). Settings that are already
-  -- stricter are left unchanged.
+  -- If the client's machine dies, the row stays locked until PostgreSQL detects the dead
+  -- connection, which takes two hours by default. Change the TCP settings for this transaction so
+  -- that detection takes 30 s (10 s of idle time, then four keepalive probes at 5 s intervals).
+  -- Settings that are already stricter are left unchanged.
   PERFORM set_config(setting, most::text, true)
   FROM (VALUES ('tcp_keepalives_idle', 10), ('tcp_keepalives_interval', 5),
                ('tcp_keepalives_count', 4), ('tcp_user_timeout', 30000)) limits (setting, most)
@@ -176,30 +182,31 @@ BEGIN
   IF current_setting('transaction_isolation') <> 'read committed' THEN
     RETURN NULL;
   END IF;
-  -- Read the row again. FOR KEY SHARE does not wait for updates, so its result may be stale.
+  -- Read the row again to check that the lease is still held. The FOR KEY SHARE query above does
+  -- not wait for concurrent updates, so it may have seen an outdated version of the row.
   RETURN EXISTS (
     SELECT FROM aiodlock_lease
     WHERE name = _name AND seat = _seat AND value = _value AND ends > clock_timestamp());
 END $$;
 
--- Return the key of the advisory lock that Lease.guard() takes for a lease. Row locks do not appear
--- in pg_locks, so aiodlock_v1_guard also takes this shared advisory lock to let inspection find the
--- transaction. The advisory lock does not block any operation.
+-- Return the key of the PostgreSQL advisory lock that Lease.guard() takes for a lease. This
+-- advisory lock blocks nothing. It exists so that aiodlock_v1_inspect can use pg_locks to find the
+-- transactions that called guard(), because their row locks do not appear in pg_locks.
 CREATE OR REPLACE FUNCTION aiodlock_v1_guard_id(_name text, _seat text)
 RETURNS int8 LANGUAGE sql STABLE AS $$
   SELECT hashtextextended(current_schema() || ' ' || _name || _seat, 0)
 $$;
 
--- Return the advisory locks that aiodlock_v1_guard may have taken, with the IDs of the server
--- processes that hold them.
+-- Return the key and server process ID of each advisory lock in this database that has a 64-bit
+-- key. The result includes the advisory locks of aiodlock_v1_guard, and may include unrelated ones.
 CREATE OR REPLACE FUNCTION aiodlock_v1_guards() RETURNS TABLE (id int8, pid int) LANGUAGE sql AS $$
   SELECT (classid::int8 << 32) | objid::int8, pid FROM pg_locks
   WHERE locktype = 'advisory' AND objsubid = 1 AND pid IS NOT NULL
     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 $$;
 
--- Delete expired results and tombstones, and locks that have not been used for a day. At most _most
--- rows of aiodlock_note and _most locks are deleted per call.
+-- Delete the expired rows of aiodlock_note, and the rows of locks that have not been used for a
+-- day. Each call deletes at most _most rows of aiodlock_note, and the rows of at most _most locks.
 CREATE OR REPLACE FUNCTION aiodlock_v1_purge(_most int) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   _name text;
@@ -243,8 +250,8 @@ BEGIN
             FROM holder ORDER BY ends LIMIT 200),
       ARRAY(SELECT json_build_array(token, -aiodlock_v1_left_s(came), aiodlock_v1_left_s(ends))
             FROM waiter WHERE _tells_queue ORDER BY place LIMIT 200),
-      -- Reading pg_locks is expensive, so only do it if the caller asked for details by setting
-      -- _tells_queue.
+      -- Reading pg_locks is slow, so look for open guard() transactions only if the caller asked
+      -- for details by setting _tells_queue.
       ARRAY(SELECT DISTINCT pid FROM aiodlock_v1_guards() WHERE _tells_queue AND id IN (
               SELECT aiodlock_v1_guard_id(name, seat) FROM aiodlock_lease
               WHERE name = _name AND ends <= clock_timestamp())

@@ -1,15 +1,24 @@
--- Operations on one lock. The parameter _row is the lock's main row in aiodlock_lease. The caller
--- must hold a row lock on it. Every operation is safe to retry.
+-- The functions in this file implement the operations on a distributed lock, such as acquire and
+-- release. Every operation is safe to retry.
 --
--- Each operation returns a JSON array with a status, a value, the notifications that were sent, and
--- any further details. Trailing items may be omitted. The status "ours" means that the caller owns
--- the lease (or owned it, for a release), and "not ours" means that it does not.
+-- The parameter _row is the main row of the distributed lock in the table aiodlock_lease. Before
+-- calling an operation, the transaction must lock that row with SELECT ... FOR NO KEY UPDATE.
+--
+-- Each operation returns a JSON array with the items below. Trailing items may be omitted.
+--   1. A status string. "ours" means that the client holds the lock (or, for a release, that it
+--      held the lock until now). "not ours" means that the client does not hold the lock.
+--   2. A lease value, which has the form "<owner token>/<fencing token>", or null. After "ours",
+--      it identifies the client's lease. Otherwise, it identifies the lease that holds the lock.
+--   3. The list of notifications that the operation sent to waiters (see aiodlock_v1_tell).
+--
+-- Only aiodlock_v1_acquire returns other statuses and more items. Its comment lists them.
 
 -- Acquire the lock. If it is not available, join its queue or refresh the caller's queue entry.
 --
 -- _alive_ms  TTL of the caller's queue entry. If 0, the caller does not join the queue.
--- _wish      The kind of acquisition. NULL acquires normally. 'result' acquires only if no result
---            of a `once` call is cached. Any other value is a hand-over ticket to adopt.
+-- _wish      Selects how to acquire the lock. Pass NULL for a normal acquisition. Pass 'result' to
+--            acquire the lock only if no result of a `once` call is cached. Pass a ticket from
+--            Lease.hand_over() to take over the lock from the holder that created the ticket.
 --
 -- Returns one of
 --   ["ours", lease value]  The lock was acquired.
@@ -18,9 +27,9 @@
 --                          that lease, the caller's queue position, the number of waiters, the
 --                          last fencing token, and whether that lease has expired but still
 --                          blocks the lock because of Lease.guard().
---   ["kept"]               The result of a `once` call is cached.
---   ["taken"]              The name is in use as another type of lock.
---   ["late", lock value]   The ticket is no longer valid.
+--   ["kept"]               The lock was not acquired, because a `once` result is cached.
+--   ["taken"]              A lock of another type, such as a semaphore, is using this name.
+--   ["late", value]        The ticket is no longer valid. The value is that of the current lease.
 --   ["guarded"]            The ticket is valid, but the previous holder called guard() in a
 --                          transaction that is still open.
 --   ["given up"]           The request was delayed, and the client has since sent a release.
@@ -33,7 +42,8 @@ BEGIN
   IF EXISTS (SELECT FROM aiodlock_note WHERE about = _token) THEN
     RETURN '["given up"]';
   END IF;
-  -- The caller may already hold the lock, for example after a hand-off. If so, extend its lease.
+  -- The caller may already hold the lock, for example because the previous holder's release passed
+  -- the lock directly to it. In that case, extend the caller's lease.
   IF _seat <> '' OR split_part(_row.value, '/', 1) = _token THEN
     UPDATE aiodlock_lease SET ends = greatest(ends, aiodlock_v1_after(_ttl_ms))
     WHERE name = _row.name AND seat = _seat AND ends > clock_timestamp()
@@ -71,8 +81,8 @@ BEGIN
   RETURN aiodlock_v1_wait(_row, _token, _ttl_ms, _alive_ms);
 END $$;
 
--- The second half of aiodlock_v1_acquire, for a lock that has holders or waiters. Add the caller to
--- the queue, and grant it the lock if its turn has come.
+-- Continue aiodlock_v1_acquire for a lock that already has holders or waiters. Add the caller to
+-- the queue (unless _alive_ms is 0), and grant the lock to the caller if its turn has come.
 CREATE OR REPLACE FUNCTION aiodlock_v1_wait(
   _row aiodlock_lease, _token text, _ttl_ms int8, _alive_ms int8
 ) RETURNS json LANGUAGE plpgsql AS $$
@@ -90,14 +100,15 @@ BEGIN
       UPDATE aiodlock_lease SET waiters = waiters + 1 WHERE name = _row.name AND seat = '';
     END IF;
   END IF;
-  -- The main row has no active lease. Either the lock is free, or it is a read-write lock or
-  -- semaphore, whose leases are stored in other rows.
+  -- If the lock's main row has no active lease, the lock may be available. An exclusive lock has no
+  -- holder in that case. A read-write lock or semaphore stores its leases in other rows, so it may
+  -- or may not have room for another holder.
   IF _row.ends <= clock_timestamp() THEN
     IF (aiodlock_v1_head(_row.name)).token <> _token THEN
       _notified := aiodlock_v1_let_in(_row.name);
     END IF;
-    -- The call above may have handed the lock off to several waiters, including the caller. A
-    -- hand-off grants only a short lease, so extend the caller's lease to the full TTL.
+    -- aiodlock_v1_let_in may have granted the lock to several waiters, including the caller. That
+    -- function grants only a short lease, so extend the caller's lease to the full TTL.
     UPDATE aiodlock_lease SET ends = aiodlock_v1_after(_ttl_ms)
     WHERE name = _row.name AND seat IN ('', _token) AND value = ANY (_notified)
       AND split_part(value, '/', 1) = _token
@@ -116,9 +127,9 @@ BEGIN
   SELECT * INTO _row FROM aiodlock_lease WHERE name = _row.name AND seat = '';
   RETURN json_build_array(
     'refused', _first_to_expire.value, _notified,
-    -- An expired lease still blocks the lock if its holder called guard() in a transaction that is
-    -- still open. No notification is sent when that transaction ends, so report a remaining time of
-    -- 50 ms to make the first waiter poll frequently.
+    -- Report how many seconds are left on the lease. An expired lease still blocks the lock if its
+    -- holder called guard() in a transaction that is still open. Waiters are not notified when that
+    -- transaction ends, so report 50 ms for an expired lease to make the first waiter poll often.
     CASE WHEN _first_to_expire.ends > clock_timestamp()
       THEN aiodlock_v1_left_s(_first_to_expire.ends) ELSE 0.05 END,
     -- The queue position is -1 if the caller is not queued, 0 for the first waiter, and 1 for all
@@ -134,9 +145,11 @@ $$;
 
 -- Release a lock, or remove the caller from its queue.
 --
--- _keep_ms       If positive, the lock stays unavailable for a cooldown of this length.
--- _tombstone_ms  If positive, delayed acquire requests from _token are rejected for this long.
--- _nobody        The token that is stored in place of the owner token during the cooldown.
+-- _keep_ms       If positive, nobody can acquire the lock for this long after the release. This
+--                period is called the cooldown.
+-- _tombstone_ms  If positive, reject acquire requests from _token for this long. This stops a
+--                request that was delayed in the network from acquiring the lock after the release.
+-- _nobody        A placeholder owner token, which is stored as the holder during the cooldown.
 --
 -- Return ["ours", null, notifications] on success.
 -- Return ["not ours", lock value, notifications] if the caller does not hold the lock.
@@ -171,9 +184,9 @@ BEGIN
   RETURN json_build_array('not ours', aiodlock_v1_holder(_row), _notified);
 END $$;
 
--- Extend the lease whose value is _value, never shortening it.
+-- Extend the lease whose value is _value, so that it lasts at least _ttl_ms milliseconds from now.
 -- Return ["ours"] on success.
--- Return ["not ours", lock value] if the caller does not hold the lock.
+-- Return ["not ours", current lease value] if the caller does not hold the lock.
 CREATE OR REPLACE FUNCTION aiodlock_v1_extend(
   _row aiodlock_lease, _value text, _seat text, _ttl_ms int8
 ) RETURNS json LANGUAGE plpgsql AS $$
@@ -189,7 +202,7 @@ END $$;
 -- Implement Lease.hand_over(). Replace the lease with a ticket, which another process can use to
 -- take over the lock. The ticket expires after _within_ms milliseconds.
 -- Return ["ours"] on success.
--- Return ["not ours", lock value] if the caller does not hold the lock.
+-- Return ["not ours", current lease value] if the caller does not hold the lock.
 CREATE OR REPLACE FUNCTION aiodlock_v1_hand_over(
   _row aiodlock_lease, _value text, _within_ms int8, _ticket text
 ) RETURNS json LANGUAGE plpgsql AS $$
@@ -207,7 +220,7 @@ END $$;
 -- are removed from the queue and notified, so that they read the result instead of receiving the
 -- lock and repeating the work.
 -- Return ["ours", null, notifications] on success.
--- Return ["not ours", lock value] if the caller does not hold the lock.
+-- Return ["not ours", current lease value] if the caller does not hold the lock.
 CREATE OR REPLACE FUNCTION aiodlock_v1_keep(
   _row aiodlock_lease, _value text, _keep_ms int8, _result text
 ) RETURNS json LANGUAGE plpgsql AS $$

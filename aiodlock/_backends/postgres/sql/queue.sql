@@ -1,14 +1,16 @@
--- Functions that grant locks and manage the queue of waiters. They use three row lock modes, in the
--- same way that PostgreSQL does to enforce foreign keys.
+-- The functions in this file grant distributed locks and manage their queues of waiters. They use
+-- three modes of PostgreSQL row lock on the table aiodlock_lease. PostgreSQL uses the same modes to
+-- enforce foreign keys.
 --
---   FOR NO KEY UPDATE  Taken first by every operation, to serialize the operations on one lock.
---   FOR KEY SHARE      Taken by Lease.guard() in the user's transaction. It conflicts only with
---                      FOR UPDATE, so it blocks new grants but not other operations.
---   FOR UPDATE         Taken to grant the lock. SKIP LOCKED makes the grant fail immediately if the
---                      previous holder called guard() in a transaction that is still open.
+--   FOR NO KEY UPDATE  Every operation that changes a distributed lock takes this row lock first,
+--                      so that those operations run one at a time.
+--   FOR KEY SHARE      Lease.guard() takes this row lock in the application's transaction. It
+--                      conflicts only with FOR UPDATE, so it blocks grants but no other operation.
+--   FOR UPDATE         A grant takes this row lock, with SKIP LOCKED. The grant therefore fails at
+--                      once if the previous holder called guard() in a transaction that is open.
 --
--- Expiry checks use clock_timestamp(). now() returns the start time of the transaction, which is
--- out of date after waiting for a row lock.
+-- Expiry checks use clock_timestamp() instead of now(). now() returns the time at which the
+-- transaction started, which is too early if the transaction has had to wait for a row lock.
 
 CREATE OR REPLACE FUNCTION aiodlock_v1_now_us() RETURNS int8 LANGUAGE sql AS $$
   SELECT (date_part('epoch', clock_timestamp()) * 1e6)::int8
@@ -30,9 +32,10 @@ CREATE OR REPLACE FUNCTION aiodlock_v1_tomorrow() RETURNS timestamptz LANGUAGE s
   SELECT to_timestamp((floor(date_part('epoch', now()) / 3600) + 25) * 3600)
 $$;
 
--- Grant the lock to _token if the lock is free, or if its current value is the hand-over ticket
--- _ticket. The lock is not granted if the previous holder called guard() in a transaction that is
--- still open. Return the new lease value, or NULL if the lock was not granted.
+-- Grant the lock to the owner _token if the lock is free, or if it is reserved for _ticket (a
+-- ticket from Lease.hand_over()). The lock is not granted if the previous holder called guard() in
+-- a transaction that is still open. Return the new lease value, or NULL if the lock was not
+-- granted.
 --
 -- A fencing token is never less than the current time in microseconds. Fencing tokens therefore
 -- keep increasing even if the lock's row is deleted and created again.
@@ -57,8 +60,9 @@ BEGIN
   RETURN _token || '/' || _fence;
 END $$;
 
--- Remove expired holders, and return whether the lock is unused. A lock is unused if it has no
--- holders, no waiters, and no open transaction that called guard(). Only its main row then remains.
+-- Delete the rows of expired holders, and return whether the lock is unused. A lock is unused if it
+-- has no holders, no waiters, and no open transaction that called guard(). If this function returns
+-- true, the lock's main row is the only row that the lock has left in aiodlock_lease.
 CREATE OR REPLACE FUNCTION aiodlock_v1_clear(_name text) RETURNS bool LANGUAGE plpgsql AS $$
 BEGIN
   PERFORM aiodlock_v1_sweep(_name);
@@ -81,8 +85,9 @@ BEGIN
   END IF;
 END $$;
 
--- Return the first waiter that has not expired, and remove the expired waiters ahead of it. Expired
--- waiters further back stay in the queue, because they may only be slow and may poll again.
+-- Return the first waiter whose queue entry has not expired, and delete the expired entries ahead
+-- of it. Keep any expired entries behind it, because those waiters may just be slow. They keep
+-- their place in the queue if they poll again in time.
 CREATE OR REPLACE FUNCTION aiodlock_v1_head(_name text, OUT _head aiodlock_waiter)
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -95,18 +100,18 @@ BEGIN
   END IF;
 END $$;
 
--- Send _value to a waiter as a notification, and return _value. If the lock was handed off to the
--- waiter, _value is its new lease value. A value with the fencing token 0 only tells the waiter to
--- poll again.
+-- Send _value to a waiter with NOTIFY, and return _value. _value has the form "<owner
+-- token>/<fencing token>". A fencing token of 0 tells the waiter to try to acquire the lock again.
+-- Any other fencing token tells the waiter that it now holds the lock.
 CREATE OR REPLACE FUNCTION aiodlock_v1_tell(_value text) RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
   PERFORM pg_notify('aiodlock_' || split_part(_value, ':', 2), _value);
   RETURN _value;
 END $$;
 
--- Hand the lock off to as many waiters as can hold it now, in queue order and at most 50 per call.
+-- Grant the lock to as many waiters as can hold it now, in queue order and at most 50 per call.
 -- Return the notifications that were sent. If no waiter receives the lock and _wakes is true, tell
--- the first waiter to poll, so that it learns how long it has to wait.
+-- the first waiter to poll the server, because the reply tells it how long it has to wait.
 CREATE OR REPLACE FUNCTION aiodlock_v1_let_in(_name text, _wakes bool = false)
 RETURNS text[] LANGUAGE plpgsql AS $$
 DECLARE
@@ -117,14 +122,15 @@ BEGIN
   FOR _admitted_count IN 0..50 LOOP
     _head := aiodlock_v1_head(_name);
     EXIT WHEN _head.token IS NULL;
-    -- The new lease has the same expiry as the waiter's queue entry. It is limited to 6 s from now,
-    -- in case the server's clock was set back.
+    -- Make the new lease expire when the waiter's queue entry would have expired, so that a waiter
+    -- that has crashed holds the lock only briefly. Also limit the lease to 6 s from now, because
+    -- the entry's expiry can be far in the future if the server's clock was set back.
     _value := CASE WHEN _admitted_count < 50 THEN
       aiodlock_v1_grant(_name, _head.token, least(_head.ends, aiodlock_v1_after(6000))) END;
     IF _value IS NULL THEN
       EXIT WHEN NOT (_admitted_count = 50 OR _admitted_count = 0 AND _wakes);
-      -- Tell the first remaining waiter to poll. If the lock has room for more holders, that poll
-      -- continues the hand-off.
+      -- Tell the first remaining waiter to poll the server. If the lock has room for more holders,
+      -- the server grants the lock to the next waiters when it handles that poll.
       RETURN _notified || aiodlock_v1_tell(_head.token || '/0');
     END IF;
     PERFORM aiodlock_v1_leave(_name, _head.token);

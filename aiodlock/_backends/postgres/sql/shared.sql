@@ -1,6 +1,7 @@
--- Read-write locks and semaphores. The suffix of an owner token shows the type of access. It is "r"
--- for a reader and "w" for a writer. For a semaphore, it is "s" followed by the number of permits.
--- The owner token of an exclusive lock has no suffix.
+-- The functions in this file implement read-write locks and semaphores. The owner token, which
+-- identifies one acquisition, ends with a suffix that shows the type of access. The suffix is "r"
+-- for a reader, "w" for a writer, and "s" followed by the number of permits for a semaphore. The
+-- owner token of an exclusive lock has no suffix.
 
 -- Return the suffix of an owner token.
 CREATE OR REPLACE FUNCTION aiodlock_v1_tail(_token text) RETURNS text LANGUAGE sql IMMUTABLE AS $$
@@ -22,10 +23,10 @@ BEGIN
     FOR UPDATE SKIP LOCKED));
 END $$;
 
--- Add a holder to a read-write lock or semaphore. Every holder specifies the maximum number of
--- concurrent holders, which is 1 for a writer, unlimited for a reader, and the number of permits
--- for a semaphore. The lowest maximum applies, including that of the new holder. Return the new
--- lease value, or NULL if the holder was not added.
+-- Add a holder to a read-write lock or semaphore, if there is room. Each holder sets a limit on the
+-- number of concurrent holders. A writer's limit is 1, a reader has no limit, and a semaphore
+-- holder's limit is the number of permits. The lowest limit among the current holders and the new
+-- holder applies. Return the new lease value, or NULL if the holder was not added.
 CREATE OR REPLACE FUNCTION aiodlock_v1_seat(_name text, _token text, _ends timestamptz)
 RETURNS text LANGUAGE plpgsql AS $$
 DECLARE

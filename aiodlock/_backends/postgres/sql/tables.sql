@@ -1,8 +1,9 @@
--- In these tables, columns that change often are not indexed, and pages are kept half empty.
--- PostgreSQL can then use heap-only tuple (HOT) updates, and reclaim old row versions without
--- VACUUM.
+-- The lease and waiter tables are updated very often. Their frequently changing columns have no
+-- index, and their pages are kept half empty (fillfactor = 50). This lets PostgreSQL use heap-only
+-- tuple (HOT) updates, and reclaim old row versions without VACUUM.
 
--- Locks and their leases. The column "seat" distinguishes the rows of one lock.
+-- This table stores the distributed locks and their leases. One lock can have several rows, which
+-- have the same "name" and differ in the column "seat".
 --
 -- Every lock has a main row, in which seat is the empty string. For an exclusive lock, the main row
 -- also stores the lease. A read-write lock or semaphore has one more row per holder, in which seat
@@ -12,16 +13,16 @@ CREATE TABLE IF NOT EXISTS aiodlock_lease (
   seat text COLLATE "C" DEFAULT '',
   value text NOT NULL DEFAULT '',  -- "<owner token>/<fencing token>"
   ends timestamptz NOT NULL DEFAULT 'epoch',  -- The lease expires at this time.
-  -- The next column is used only in the rows of read-write lock and semaphore holders.
-  -- It is the maximum number of concurrent holders, which is 1 for a writer, NULL (unlimited) for a
-  -- reader, and the number of permits for a semaphore.
+  -- The column "most" is the maximum number of concurrent holders that this row's holder allows. It
+  -- is 1 for a writer, NULL (unlimited) for a reader, and the number of permits for a semaphore.
+  -- The column is not used in a lock's main row.
   most int,
   -- The remaining columns are used only in the main row.
   kind text NOT NULL DEFAULT '',  -- Lock type. See aiodlock_v1_kind.
   fence int8 NOT NULL DEFAULT 0,  -- The most recently issued fencing token.
   -- The number of waiters, stored so that each poll does not have to count them.
   waiters int NOT NULL DEFAULT 0,
-  purge_at timestamptz,
+  purge_at timestamptz,  -- After this time, the row may be deleted if the lock is unused.
   PRIMARY KEY (name, seat)
 ) WITH (fillfactor = 50);
 
@@ -35,9 +36,9 @@ CREATE TABLE IF NOT EXISTS aiodlock_waiter (
   UNIQUE (name, place)
 ) WITH (fillfactor = 50);
 
--- This table stores two kinds of expiring records. The cached result of a `once` call is keyed by
--- lock name. A tombstone is keyed by owner token, and records that the owner has already sent a
--- release. It makes the server reject any delayed acquire request from that owner.
+-- This table stores two kinds of records that expire. The first kind is the cached result of a
+-- `once` call. The second kind is a tombstone, which records that an owner has already sent a
+-- release. If a delayed acquire request from that owner arrives later, the server rejects it.
 CREATE TABLE IF NOT EXISTS aiodlock_note (
   -- For a cached result, this is the lock name. For a tombstone, it is the owner token.
   about text COLLATE "C" PRIMARY KEY,
