@@ -1,4 +1,5 @@
--- Store a fencing token in the fence if it is greater than the token that is already stored.
+-- Store the caller's fencing token in the fence key, unless the key already holds an equal or
+-- greater token.
 --
 -- KEYS[1]  fence (string): "<fencing token>/<claim ID>"; never expires
 -- ARGV[1]  fencing token, in decimal without leading zeros
@@ -16,7 +17,8 @@ if stored then
   if not token then
     return redis.error_reply('ERR the fence key contains other data instead of a fencing token')
   end
-  -- Compare as strings, because Lua numbers are not exact above 2^53.
+  -- Lua numbers are not exact above 2^53, so compare the tokens as strings. Tokens have no leading
+  -- zeros, so a longer string is always a greater number.
   if #token > #ARGV[1] or (#token == #ARGV[1] and token >= ARGV[1]) then
     return token
   end

@@ -1,4 +1,5 @@
--- Atomically check that a fencing token is still the current one, and run commands.
+-- Run the given Redis commands only if the caller's fencing token equals the token in the fence
+-- key. The check and the commands run as one atomic step.
 --
 -- KEYS[1]    fence (string): "<fencing token>/<claim ID>"
 -- ARGV[1]    fencing token

@@ -1,4 +1,5 @@
--- Replace the temporary value that claim.lua stored with the caller's real token and TTL.
+-- Finish acquiring a lock. claim.lua stored a temporary value (the claim) in the lock key. Replace
+-- the claim with the caller's real token, and set the TTL that the caller asked for.
 --
 -- KEYS[1]  lock (string)
 -- ARGV[1]  claim: the temporary value

@@ -1,6 +1,6 @@
 -- Acquire an exclusive lock. If the lock is not available, add the caller to the queue of waiters,
--- or keep the caller's existing queue entry from expiring. The script is safe to run more than
--- once.
+-- or keep the caller's existing queue entry from expiring. The client can safely send the same
+-- request again, for example after a lost reply.
 --
 -- KEYS[1]  lock (string): "<owner token>/<fencing token>"
 -- KEYS[2]  fence (string): the last fencing token; expires after one day (86400 s)
@@ -25,7 +25,8 @@
 --   WRONGTYPE error
 --       The name is in use as a read-write lock or a semaphore.
 
--- Fast path: the lock is free and has no waiters or tombstones.
+-- Fast path: the lock is free, no one is waiting, and there are no tombstones (markers of released
+-- acquisitions) to check.
 if redis.call('EXISTS', KEYS[1], KEYS[3], KEYS[4]) == 0 then
   local time = redis.call('TIME')
   local fencing_token = time[1] * 1000000 + time[2]
@@ -66,7 +67,9 @@ local time = redis.call('TIME')
 local now_us = time[1] * 1000000 + time[2]
 local now_ms = math.floor(now_us / 1000)
 
--- Read every key before writing any, so that a WRONGTYPE error cannot leave a partial update.
+-- Reading a key of the wrong Redis type ends the script with an error, and Redis does not undo
+-- earlier writes. Read every key before writing any, so that such an error cannot leave a partial
+-- update.
 local queue_score = redis.call('ZSCORE', KEYS[3], token)
 local last_fencing_token = tonumber(redis.call('GET', KEYS[2]) or 0) or 0
 
@@ -81,13 +84,14 @@ local function set_waiter_deadline(member, deadline_ms)
   redis.call('ZADD', KEYS[4], string.format('%.0f', deadline_ms), member)
 end
 
--- Return the first waiter that has not expired, and its deadline in ms. Remove the expired waiters
--- ahead of it. Scripts block the server, so stop after 50 removals and return the next waiter even
--- if that waiter has expired too.
+-- Return the first waiter that has not expired, and that waiter's deadline in ms. Remove any
+-- expired waiters from the front of the queue. A long script would block the server, so stop after
+-- 50 removals and return the next waiter, whether or not that waiter has expired.
 --
--- Reset a waiter's deadline to 6000 ms from now (the maximum TTL of a queue entry) if the deadline
--- is missing (Redis evicted the `alive` key) or is further away than that (the server's clock was
--- set back).
+-- A queue entry lasts at most 6000 ms, so a valid deadline is never more than 6000 ms from now. A
+-- deadline can be later if the server's clock was set back, or missing if Redis evicted the `alive`
+-- key. In both cases, reset the deadline to 6000 ms from now. The code treats a missing deadline as
+-- 6001 ms from now, so that one check covers both cases.
 local function first_live_waiter()
   for n = 0, 50 do
     local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]
@@ -107,10 +111,11 @@ local function first_live_waiter()
   end
 end
 
--- Clean up the `alive` set by checking up to 50 expired entries and removing those that are not in
--- the queue. These are old tombstones, or waiters from a queue that Redis evicted. An expired
--- waiter that is still in the queue keeps its position until it reaches the front, because it may
--- just be slow.
+-- The `alive` set stores each waiter's expiry time, and must not grow forever. Check up to 50 of
+-- its expired entries, and remove the ones that are not in the queue. Such entries are old
+-- tombstones (markers of released acquisitions), or are left over from a queue that Redis evicted.
+-- An expired waiter that is still in the queue may just be slow, so that waiter is not removed
+-- until it reaches the front of the queue.
 local function purge_stale_entries()
   for _, member in ipairs(redis.call('ZRANGEBYSCORE', KEYS[4], '-inf', now_ms, 'LIMIT', 0, 50)) do
     if not redis.call('ZSCORE', KEYS[3], member) then
@@ -119,17 +124,18 @@ local function purge_stale_entries()
   end
 end
 
--- Give the `alive` key a TTL of at least 12 s, twice the maximum TTL of a queue entry. Never
--- shorten the TTL, because the key may also hold tombstones (markers of released acquisitions),
--- which must last for 60 s.
+-- The `alive` key must outlast the queue entries whose deadlines it stores. An entry lasts at most
+-- 6000 ms, so give the key a TTL of twice that, 12000 ms. If the key already has a longer TTL, keep
+-- the longer one, because the key may also hold tombstones (markers of released acquisitions) that
+-- must not expire early.
 local function extend_alive_ttl()
   if redis.call('PTTL', KEYS[4]) < 12000 then
     redis.call('PEXPIRE', KEYS[4], 12000)
   end
 end
 
--- Renew the caller's queue entry first. Otherwise, the next step could remove the caller as an
--- expired waiter.
+-- Renew the caller's queue entry before removing expired waiters. Otherwise, a caller that polled
+-- late could be removed and lose its place in the queue.
 if waiter_ttl_ms > 0 then
   set_waiter_deadline(token, now_ms + waiter_ttl_ms)
 end

@@ -1,8 +1,10 @@
--- Take over a lease that its previous holder handed over. The caller must present the ticket that
--- hand_over.lua stored in the lock key. This script never acquires a free lock.
+-- Take over a lease from its previous holder. The caller must present the ticket, which is the
+-- value that the previous holder stored in the lock key with hand_over.lua. This script never
+-- acquires a free lock.
 --
--- If the lock key holds a value other than the ticket, an earlier attempt of this call may already
--- have adopted the lease. The script then continues with acquire.lua, which detects that case.
+-- If the client retries after a lost reply, the first attempt may already have replaced the ticket
+-- with the caller's lease. So if the lock key holds a value other than the ticket, this script runs
+-- the code of acquire.lua, which reports success if the caller already holds the lock.
 --
 -- KEYS[1..4]  as in acquire.lua
 -- ARGV[1..4]  as in acquire.lua

@@ -1,8 +1,9 @@
 -- Extend a lock on one node of a quorum, and store the fencing token that the quorum agreed on.
 --
--- Each node generates its own fencing tokens. Storing the agreed token on a majority of the nodes
--- ensures that the next holder gets a larger one, whichever majority grants it the lock. This
--- script never shortens the TTL.
+-- Each node generates its own fencing tokens, so the nodes can return different tokens for one
+-- acquisition. Storing the agreed token on a majority of the nodes ensures that the next holder
+-- gets a larger token, because any two majorities share a node. This script never shortens the
+-- lock's TTL.
 --
 -- KEYS[1]  lock (string)
 -- KEYS[2]  fence (string)
@@ -20,11 +21,11 @@ if not value or string.sub(value, 1, #owner_prefix) ~= owner_prefix then
   return {0, value}
 end
 
--- Skip unnecessary writes, so that an extension still succeeds on a server that is out of memory
--- and rejects every SET.
+-- A server that is out of memory rejects SET. Run each SET below only if the stored value must
+-- change, so that such a server can still extend the lock.
 if ARGV[3] ~= '0' then
-  -- The fence key stores the last fencing token for one day (86400 s). Its value must never
-  -- decrease.
+  -- The fence key stores the last fencing token for one day (86400 s). Fencing tokens must never
+  -- decrease, so overwrite the stored token only if the agreed token is larger.
   if (tonumber(redis.call('GET', KEYS[2]) or 0) or 0) < tonumber(ARGV[3]) then
     redis.call('SET', KEYS[2], ARGV[3], 'EX', 86400)
   end

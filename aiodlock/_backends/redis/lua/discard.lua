@@ -1,8 +1,9 @@
--- Delete the lock if the caller holds it, without touching any other key.
+-- Delete the lock key if the caller holds the lock, without touching any other key.
 --
--- While Redis Cluster moves the lock's hash slot to another node, it can reject scripts that use
--- several keys. The client then runs this script instead of release.lua. Waiters are not notified,
--- so they find the lock free at their next poll.
+-- While Redis Cluster moves the lock's hash slot to another node, the server can reject scripts
+-- that use several keys, such as release.lua. If release.lua is rejected, the client runs this
+-- single-key script instead. This script does not notify waiters, so they find the lock free at
+-- their next poll.
 --
 -- KEYS[1]  lock (string)
 -- ARGV[1]  owner token

@@ -1,9 +1,10 @@
 -- Extend one or more locks. A lock is extended only if its key still has the expected value, and
 -- its TTL is never shortened.
 --
--- The script uses only one key per lock. While Redis Cluster moves a hash slot to another node, it
--- rejects a script with several keys if some of those keys do not exist. The client passes several
--- locks in one call only if all keys are on one server.
+-- Extending a lock must keep working while Redis Cluster moves the lock's hash slot to another
+-- node. During such a move, the server rejects a script with several keys if some of those keys do
+-- not exist. This script therefore uses only one key per lock. The client passes several locks in
+-- one call only if all keys are on one server.
 --
 -- KEYS[n]      lock (string)
 -- ARGV[1]      TTL in ms

@@ -1,8 +1,8 @@
--- Replace the lock's value with a ticket. Another process that is given the ticket can then take
--- over the lease (see adopt.lua).
+-- Replace the lock's value with a ticket, which is a value that lets another process take over the
+-- lease (see adopt.lua).
 --
--- The ticket contains a new owner token. The old owner token may have been published in a Pub/Sub
--- notification, so other clients could know it.
+-- Anyone who knows the ticket can take over the lease, so the ticket must be secret. Other clients
+-- may have seen the old owner token in a Pub/Sub notification, so the ticket contains a new one.
 --
 -- KEYS[1]  lock (string)
 -- ARGV[1]  lease value: "<owner token>/<fencing token>"

@@ -1,5 +1,5 @@
--- Release an exclusive lock, or remove the caller from the lock's queue. If the lock is then free,
--- hand it off to the next waiter.
+-- Release an exclusive lock, or remove the caller from the lock's queue. If no one holds the lock
+-- afterwards, hand the lock off to the next waiter.
 --
 -- KEYS[1..4]  lock, fence, queue and alive, as in acquire.lua
 -- ARGV[1]     owner token, or the whole value of a lock that another library wrote
@@ -10,19 +10,20 @@
 --             client learns this from the reply, so no message is published.
 --
 -- Returns:
---   {1, new lock value or nil}  Released. The value is set if the lock was handed off.
---   {2, new lock value or nil}  The lock was already free. The value is set if it was handed off.
+--   {1, new lock value or nil}  Released. The value is nil unless a waiter got the lock.
+--   {2, new lock value or nil}  Already free. The value is nil unless a waiter got the lock.
 --   {0, lock value}             Another owner holds the lock.
 
--- If the lock key has the wrong type, save the error and return it later. The caller must be
--- removed from the queue first.
+-- GET fails if the lock key has the wrong Redis type, but the caller must still be removed from the
+-- queue. Use pcall to catch the error, and return the error after removing the caller.
 local value = redis.pcall('GET', KEYS[1])
 local type_error = type(value) == 'table' and value.err and value
 local token = ARGV[1]
 local is_owned = value and not type_error
   and (value == token or string.sub(value, 1, #token + 1) == token .. '/')
 
--- Fast path: there are no waiters, and no tombstone is needed.
+-- Fast path: no one is waiting, and the caller did not ask for a tombstone (a marker that makes the
+-- server reject late acquire requests).
 if ARGV[2] == '0' and redis.call('EXISTS', KEYS[3], KEYS[4]) == 0 then
   if is_owned then
     redis.call('DEL', KEYS[1])
@@ -31,8 +32,10 @@ if ARGV[2] == '0' and redis.call('EXISTS', KEYS[3], KEYS[4]) == 0 then
   return type_error or {value and 0 or 2, value}
 end
 
--- If a key other than the lock key has the wrong Redis type, release the lock anyway. Skip the
--- hand-off, because no client can join the queue in that state.
+-- Another application may have stored data of the wrong Redis type in one of the lock's helper
+-- keys, such as the queue. The holder must still be able to release the lock. Do not hand the lock
+-- off to a waiter in this case, because no client can join the queue while a key has the wrong
+-- type.
 local last_fencing_token = redis.pcall('GET', KEYS[2])
 for _, reply in ipairs({last_fencing_token, redis.pcall('ZSCORE', KEYS[3], token),
                         redis.pcall('ZSCORE', KEYS[4], token)}) do
@@ -57,15 +60,16 @@ if ARGV[2] == '1' then
     redis.call('PEXPIRE', KEYS[4], 60000)
   end
 end
--- Stop here if the lock key belongs to someone else. If the lock is already free, continue with the
--- hand-off: the caller may have been the first waiter, and the next waiter must be told that its
--- turn has come.
+-- Stop here if another owner holds the lock or the lock key has the wrong type. If the lock is
+-- free, go on to hand it off even though the caller did not hold it. The caller may have just left
+-- the front of the queue, which makes it the next waiter's turn.
 if not is_owned and (value or type_error) then
   return type_error or {0, value}
 end
 
--- Hand the lock off to the first waiter that has not expired. Scripts block the server, so remove
--- at most 50 expired waiters while looking for it.
+-- Hand the lock off to the first waiter that has not expired. A long script would block the server,
+-- so check at most 50 waiters. A queue entry lasts at most 6000 ms, so a waiter's deadline that is
+-- missing or later than that limit is treated as 6000 ms from now.
 for _ = 1, 50 do
   local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]
   if not head then
@@ -73,8 +77,8 @@ for _ = 1, 50 do
   end
   local deadline_ms = math.min(
     tonumber(redis.call('ZSCORE', KEYS[4], head) or now_ms + 6000), now_ms + 6000)
-  -- This waiter wants a read-write lock or a semaphore, which this script cannot grant. The waiter
-  -- will acquire the lock at its next poll.
+  -- Stop if the first waiter wants a read-write lock or a semaphore, because this script grants
+  -- only exclusive locks. Such a waiter acquires the lock itself at its next poll.
   if deadline_ms > now_ms and string.match(head, ':%d+[rws]%d*$') then
     break
   end
@@ -85,12 +89,14 @@ for _ = 1, 50 do
       string.format('%.0f', math.max((tonumber(last_fencing_token or 0) or 0) + 1, now_us))
     redis.call('SET', KEYS[2], fencing_str, 'EX', 86400)
     value = head .. '/' .. fencing_str
-    -- The waiter may have crashed, so give the lock a TTL of at most 6 s. The waiter sets the full
-    -- TTL when it next runs acquire.lua.
+    -- The waiter may have crashed, and a crashed waiter must not hold the lock for long. Make the
+    -- lock expire when the waiter's queue entry would have expired. A waiter that is still running
+    -- sets the full TTL when it next runs acquire.lua.
     redis.call('SET', KEYS[1], value, 'PX', string.format('%.0f', deadline_ms - now_ms))
     local client_id = string.match(head, '^[^:]*:([^:]*)')
     if client_id ~= ARGV[4] then
-      -- Use pcall so that a denied PUBLISH does not fail the release after the hand-off.
+      -- The Redis user may lack permission to publish. Use pcall to ignore that error, because the
+      -- lock has already been handed off and the waiter will find out at its next poll.
       redis.pcall('PUBLISH', ARGV[3] .. client_id, head)
     end
     return {is_owned and 1 or 2, value}
@@ -98,8 +104,8 @@ for _ = 1, 50 do
 end
 
 redis.call('DEL', KEYS[1])
--- The lock was not handed off. If waiters remain, the lock stays free until one of them polls. Wake
--- the newest waiter, because it is the least likely to have crashed.
+-- The lock was not handed off, so it stays free until a remaining waiter polls. Wake one waiter so
+-- that a poll happens at once. Choose the newest waiter, which is the least likely to have crashed.
 local newest = redis.call('ZRANGE', KEYS[3], -1, -1)[1]
 if newest then
   local client_id = string.match(newest, '^[^:]*:([^:]*)')

@@ -1,8 +1,9 @@
 -- Release a lease and start a cooldown, during which no client can acquire the lock.
 --
--- The script replaces the owner token in the lock key with a cooldown token. No acquisition uses
--- that token, so a retried or delayed request cannot change the lock. The lock is not handed off
--- and the queue is not changed. Waiters find the lock free when they poll after the cooldown.
+-- A retried or delayed request from the former holder must not extend or delete the lock key during
+-- the cooldown. The script therefore replaces the owner token in the key with a cooldown token,
+-- which matches no request. The lock is not handed off and the queue is not changed. Waiters find
+-- the lock free when they poll after the cooldown.
 --
 -- KEYS[1]  lock (string)
 -- KEYS[2]  alive (zset), optional. If given, leave a tombstone that rejects delayed requests of
@@ -16,8 +17,9 @@
 --   {2, nil}         The lock was already free.
 --   {0, lock value}  The lock has another owner or is already in cooldown. It was not changed.
 
--- If the lock key has the wrong type, save the error and return it later. The tombstone, which
--- rejects late acquire requests, must be written first.
+-- GET fails if the lock key has the wrong Redis type, but the tombstone (a marker that makes the
+-- server reject late acquire requests) must still be written. Use pcall to catch the error, and
+-- return the error after writing the tombstone.
 local value = redis.pcall('GET', KEYS[1])
 local owner_prefix = ARGV[1] .. '/'
 
@@ -40,7 +42,7 @@ if string.sub(value, 1, #owner_prefix) ~= owner_prefix then
   return {0, value}
 end
 redis.call('PEXPIRE', KEYS[1], ARGV[3])
--- Use pcall because a server that is out of memory rejects SET. The cooldown still applies in that
--- case, because PEXPIRE has already set the TTL.
+-- A server that is out of memory rejects SET, so use pcall to ignore that error. The cooldown
+-- applies even if SET fails, because the PEXPIRE above has already set the key's TTL.
 redis.pcall('SET', KEYS[1], ARGV[2] .. string.sub(value, #owner_prefix), 'KEEPTTL')
 return {1, false}

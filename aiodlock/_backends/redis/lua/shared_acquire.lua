@@ -1,10 +1,11 @@
--- Acquire a read-write lock or a semaphore. If it is not available, add the caller to the queue of
--- waiters, or keep the caller's existing queue entry from expiring. The script is safe to run more
--- than once.
+-- Acquire a read-write lock or a semaphore. If the lock is not available, add the caller to the
+-- queue of waiters, or keep the caller's existing queue entry from expiring. The client can safely
+-- send the same request again, for example after a lost reply.
 --
--- The suffix of each owner token sets a limit on the number of simultaneous holders: unlimited for
--- "r" (a reader), 1 for "w" (a writer), and N for "s<N>" (a semaphore with N permits). The caller
--- gets the lock if adding it exceeds neither its own limit nor the limit of any current holder.
+-- Each owner token ends in a suffix that says how many holders the owner allows at the same time.
+-- The limit is 1 for "w" (a writer) and N for "s<N>" (a semaphore with N permits). The suffix "r"
+-- (a reader) sets no limit. The caller gets the lock only if the number of holders, including the
+-- caller, stays within the caller's limit and the limit of every current holder.
 --
 -- KEYS[1]     lock (zset): owner tokens of the holders, scored by expiry time in ms
 -- KEYS[2..4]  fence, queue and alive, as in acquire.lua
@@ -29,7 +30,8 @@
 --   WRONGTYPE error
 --       The name is in use as another type of lock, or its key holds other data.
 
--- Fast path: there are no holders, waiters or tombstones.
+-- Fast path: the lock has no holders, no one is waiting, and there are no tombstones (markers of
+-- released acquisitions) to check.
 if redis.call('EXISTS', KEYS[1], KEYS[3], KEYS[4], KEYS[5]) == 0 then
   local time = redis.call('TIME')
   local fencing_token = time[1] * 1000000 + time[2]
@@ -57,7 +59,9 @@ local token, ttl_ms, waiter_ttl_ms, channel_prefix =
 local is_downgraded = ARGV[5] == 'r'
 local own_client_id = nil
 
--- Read every key before writing any, so that a WRONGTYPE error cannot leave a partial update.
+-- Reading a key of the wrong Redis type ends the script with an error, and Redis does not undo
+-- earlier writes. Read every key before writing any, so that such an error cannot leave a partial
+-- update.
 if redis.call('ZSCORE', KEYS[4], '!' .. token) then
   return {-1}
 end
@@ -88,8 +92,9 @@ if expires_at_ms and stored_fencing_str and tonumber(expires_at_ms) > now_ms the
   return {1, tonumber(stored_fencing_str), remaining_ms, 1}
 end
 if expires_at_ms and not stored_fencing_str then
-  -- Redis evicted the `grants` key, so the caller's fencing token is lost. Remove the caller from
-  -- the holders, so that it acquires the lock again with a new token.
+  -- The caller is listed as a holder but has no fencing token, because Redis evicted the `grants`
+  -- key that stores the tokens. Remove the caller from the holders, so that the caller acquires the
+  -- lock again with a new token.
   redis.call('ZREM', KEYS[1], token)
 end
 
@@ -103,8 +108,8 @@ if max_holders == 0 then
   return wrong_type_error()
 end
 
--- Renew the caller's queue entry first. Otherwise, the next step could remove the caller as an
--- expired waiter.
+-- Renew the caller's queue entry before removing expired waiters. Otherwise, a caller that polled
+-- late could be removed and lose its place in the queue.
 if queue_score and waiter_ttl_ms > 0 then
   set_waiter_deadline(token, now_ms + waiter_ttl_ms)
 end
@@ -113,18 +118,19 @@ if is_queue_empty and not own_fencing_str and has_room_for(token) then
   own_fencing_str = add_holder(token, ttl_ms)
 end
 commit_grants()
--- Fail if the first waiter wants a different type of lock. This check comes after the expired
--- waiters have been removed, so that they cannot cause the error.
+-- Fail if the first waiter and the caller use the same name for different types of lock. Expired
+-- waiters were removed above, so a waiter that has already expired cannot cause this error.
 local first_waiter = not is_queue_empty and redis.call('ZRANGE', KEYS[3], 0, 0)[1]
 if first_waiter and not own_fencing_str and not is_truncated
   and max_holders_for(first_waiter) == 0 then
   return wrong_type_error()
 end
 
--- Clean up the `alive` set by checking up to 50 expired entries and removing those that are not in
--- the queue. These are old tombstones, or waiters from a queue that Redis evicted. An expired
--- waiter that is still in the queue keeps its position until it reaches the front, because it may
--- just be slow.
+-- The `alive` set stores each waiter's expiry time, and must not grow forever. Check up to 50 of
+-- its expired entries, and remove the ones that are not in the queue. Such entries are old
+-- tombstones (markers of released acquisitions), or are left over from a queue that Redis evicted.
+-- An expired waiter that is still in the queue may just be slow, so that waiter is not removed
+-- until it reaches the front of the queue.
 for _, member in ipairs(redis.call('ZRANGEBYSCORE', KEYS[4], '-inf', now_ms, 'LIMIT', 0, 50)) do
   if not redis.call('ZSCORE', KEYS[3], member) then
     redis.call('ZREM', KEYS[4], member)

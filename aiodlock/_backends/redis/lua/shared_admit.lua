@@ -5,15 +5,16 @@
 -- including script must provide KEYS[1..5] and these local variables: token, ttl_ms, is_downgraded,
 -- last_fencing_token, now_us, now_ms, channel_prefix and own_client_id.
 
--- If the members of the sorted set are not owner tokens, the key belongs to another application.
--- Fail before removing any of its data.
+-- If the first member of the lock key's sorted set is not an owner token, the key belongs to
+-- another application. Fail now, so that the code below does not delete that application's data.
 local first_holder = redis.call('ZRANGE', KEYS[1], 0, 0)[1]
 if first_holder and not string.match(first_holder, ':%d+[rws]%d*$') then
   return redis.error_reply('WRONGTYPE The key holds other data')
 end
 
--- Scripts block the server, so remove at most 50 expired holders per call. `is_truncated` records
--- that work may remain, because this limit or the one in admit_waiters() was reached.
+-- A long script would block the server, so remove at most 50 expired holders per call.
+-- `is_truncated` is true if this call may have left work undone, because it reached either this
+-- limit or the limit on waiters in admit_waiters().
 local expired = redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', now_ms, 'LIMIT', 0, 50)
 local is_truncated = #expired == 50
 for _, member in ipairs(expired) do
@@ -43,18 +44,20 @@ end
 
 local holder_count = redis.call('ZCARD', KEYS[1])
 if holder_count == 0 then
-  -- If Redis evicted the lock key, `grants` still has entries for the old holders.
+  -- The lock has no holders, so `grants` (the holders' fencing tokens) should be empty too. Delete
+  -- it, because old entries remain there if Redis evicted the lock key.
   redis.call('DEL', KEYS[5])
 end
 
--- Each holder sets a limit on the number of simultaneous holders (see max_holders_for). The lowest
--- limit applies. `max_holders` is that limit, and `strictest` is the holder that set it.
+-- Each holder sets a limit on the number of simultaneous holders (see max_holders_for).
+-- `max_holders` is the lowest of these limits, which is the one that applies. `strictest` is the
+-- holder with the lowest limit.
 local strictest, max_holders = nil, math.huge
 
 local function recompute_limit()
   strictest, max_holders = nil, math.huge
-  -- For a read-write lock, checking one holder is enough, because a writer is always the only
-  -- holder.
+  -- For a semaphore, read every holder. For a read-write lock, read only the first holder, because
+  -- the holders are either all readers or a single writer.
   for _, holder in ipairs(redis.call('ZRANGE', KEYS[1], 0, is_semaphore and -1 or 0)) do
     local limit = max_holders_for(holder)
     if limit < max_holders then
@@ -64,12 +67,13 @@ local function recompute_limit()
 end
 
 -- Holders of a semaphore may disagree about its number of permits, and the lowest number applies.
--- Finding it requires reading every holder. A semaphore with more than 10 holders therefore caches
--- the holder with the lowest limit in `grants`, as the entry "<" followed by the owner token.
+-- Reading every holder to find the lowest number is slow if there are many holders. A semaphore
+-- with more than 10 holders therefore caches which holder has the lowest number. The cache is an
+-- entry in `grants` that consists of "<" followed by that holder's owner token.
 --
--- The entry's score is the last fencing token, negated. If the score no longer matches, the cache
--- is ignored, because a holder was added without updating it (for example, by another version of
--- this script).
+-- The cache entry's score is the negative of the last fencing token at the time the entry was
+-- written. If the last fencing token has changed since, a holder was added without updating the
+-- cache (for example, by another version of this script), so the cache is ignored.
 local cache_entry = is_semaphore and holder_count > 10
   and redis.call('ZRANGE', KEYS[5], 0, 0, 'WITHSCORES') or {}
 local uses_cache = cache_entry[1] and tonumber(cache_entry[2]) == -last_fencing_token
@@ -84,8 +88,8 @@ local function has_room_for(member)
   if holder_count >= max_holders_for(member) then
     return false
   end
-  -- The limit on the number of holders came from the cache. If the holder that set this limit has
-  -- since released the lock, the real limit may be higher, so compute it again.
+  -- The cached limit on the number of holders may be out of date. If the holder that set the limit
+  -- has left, the real limit may be higher, so recompute the limit before turning `member` away.
   if uses_cache and holder_count >= max_holders
     and not redis.call('ZSCORE', KEYS[1], strictest) then
     uses_cache = false
@@ -117,16 +121,21 @@ end
 
 local function set_waiter_deadline(member, deadline_ms)
   redis.call('ZADD', KEYS[4], string.format('%.0f', deadline_ms), member)
-  -- Never shorten the TTL of the `alive` key, because the key may also hold tombstones (markers of
-  -- released acquisitions), which must last for 60 s.
+  -- The `alive` key must outlast the queue entries whose deadlines it stores. An entry lasts at
+  -- most 6000 ms, so give the key a TTL of twice that, 12000 ms. If the key already has a longer
+  -- TTL, keep the longer one, because the key may also hold tombstones (markers of released
+  -- acquisitions) that must not expire early.
   if redis.call('PTTL', KEYS[4]) < 12000 then
     redis.call('PEXPIRE', KEYS[4], 12000)
   end
 end
 
--- Return the time in ms at which the waiter's queue entry expires. Reset that deadline to 6000 ms
--- from now (the maximum TTL of a queue entry) if it is missing (Redis evicted the `alive` key) or
--- is further away than that (the server's clock was set back).
+-- Return the time in ms at which the waiter's queue entry expires.
+--
+-- A queue entry lasts at most 6000 ms, so a valid deadline is never more than 6000 ms from now. A
+-- deadline can be later if the server's clock was set back, or missing if Redis evicted the `alive`
+-- key. In both cases, reset the deadline to 6000 ms from now. The code treats a missing deadline as
+-- 6001 ms from now, so that one check covers both cases.
 local function get_waiter_deadline(member)
   local deadline_ms = tonumber(redis.call('ZSCORE', KEYS[4], member) or now_ms + 6001)
   if deadline_ms > now_ms + 6000 then
@@ -138,14 +147,16 @@ end
 
 local local_waiters, own_fencing_str = {}, nil
 
--- Wake a waiter. If the waiter belongs to the calling client, add it to the script's reply.
--- Otherwise, publish a message to the waiter's client.
+-- Wake a waiter. If the waiter belongs to the client that is running this script, list the waiter
+-- in the script's reply, so that the client wakes the waiter itself. Otherwise, publish a message
+-- to the waiter's client.
 local function notify(member)
   local client_id = string.match(member, '^[^:]*:([^:]*)')
   if client_id == own_client_id then
     local_waiters[#local_waiters + 1] = member
   else
-    -- Use pcall so that a denied PUBLISH does not fail the call after a hand-off.
+    -- The Redis user may lack permission to publish. Use pcall to ignore that error, because the
+    -- message only saves the waiter from waiting until its next poll.
     redis.pcall('PUBLISH', channel_prefix .. client_id, member)
   end
 end
@@ -175,7 +186,8 @@ local function admit_waiters()
 end
 
 -- If this call stopped early to avoid blocking the server, the rest of the queue is processed only
--- when a waiter polls. Wake the newest waiter, because it is the least likely to have crashed.
+-- when a waiter polls. Wake one waiter so that a poll happens at once. Choose the newest waiter,
+-- which is the least likely to have crashed.
 local function wake_newest_if_truncated()
   local newest = is_truncated and redis.call('ZRANGE', KEYS[3], -1, -1)[1]
   if newest then
@@ -183,9 +195,9 @@ local function wake_newest_if_truncated()
   end
 end
 
--- Save the last fencing token, and update the cached limit on the number of holders. Then extend
--- the TTLs of the `lock` and `grants` keys to cover the longest new lease. The TTLs are never
--- shortened.
+-- Finish the bookkeeping after holders have been added. Update the cached limit on the number of
+-- holders, save the last fencing token, and make the `lock` and `grants` keys last at least as long
+-- as the longest new lease.
 local function commit_grants()
   local is_cache_stale = max_ttl_ms > 0 or (cache_entry[1] and not uses_cache)
   if is_cache_stale and holder_count > 10
@@ -193,7 +205,8 @@ local function commit_grants()
     for _, old_entry in ipairs(redis.call('ZRANGEBYSCORE', KEYS[5], '-inf', '(0')) do
       redis.call('ZREM', KEYS[5], old_entry)
     end
-    -- Caching the holder limit is optional, so use pcall in case the server is out of memory.
+    -- A server that is out of memory can reject ZADD. Use pcall to ignore that error, because this
+    -- entry is only a cache of the limit on the number of holders.
     redis.pcall('ZADD', KEYS[5], string.format('%.0f', -last_fencing_token), '<' .. strictest)
   end
   if max_ttl_ms == 0 then

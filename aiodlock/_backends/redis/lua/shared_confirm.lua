@@ -1,5 +1,5 @@
--- Extend one holder's lease on a shared lock (a read-write lock) on one node of a quorum, and store
--- the fencing token that the quorum agreed on. This is the shared-lock version of confirm.lua. It
+-- Extend one holder's lease on a read-write lock on one node of a quorum, and store the fencing
+-- token that the quorum agreed on. confirm.lua does the same for an exclusive lock. This script
 -- never shortens the lease.
 --
 -- KEYS[1]  lock (zset)
@@ -20,18 +20,19 @@ local time = redis.call('TIME')
 local now_ms = time[1] * 1000 + math.floor(time[2] / 1000)
 
 if not expires_at_ms or tonumber(expires_at_ms) <= now_ms or not stored_fencing_str then
-  -- Remove the caller's leftover `grants` entries now, because the client sends no release to a
-  -- node that does not have the lease.
+  -- The caller has no lease on this node, so the client will not send a release request here.
+  -- Remove the caller's entries from `grants` now, because no release will remove them later.
   redis.call('ZREM', KEYS[3], ARGV[1], '+' .. ARGV[1])
   return {0}
 end
 
--- Redis skips the out-of-memory check once a script has written, so do a no-op write first. The
--- writes below then succeed even if the server is out of memory.
+-- The lease must be extended even if the server is out of memory, when Redis normally rejects SET
+-- and ZADD. Redis skips its memory check once a script has run a write command, so first run a ZREM
+-- that removes nothing.
 redis.call('ZREM', KEYS[1], '')
 if ARGV[3] ~= '0' then
-  -- The fence key stores the last fencing token for one day (86400 s). Its value must never
-  -- decrease.
+  -- The fence key stores the last fencing token for one day (86400 s). Fencing tokens must never
+  -- decrease, so overwrite the stored token only if the agreed token is larger.
   if (tonumber(redis.call('GET', KEYS[2]) or 0) or 0) < tonumber(ARGV[3]) then
     redis.call('SET', KEYS[2], ARGV[3], 'EX', 86400)
   end

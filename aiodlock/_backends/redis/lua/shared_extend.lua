@@ -24,8 +24,9 @@ end
 local remaining_ms, ttl_ms = expires_at_ms - now_ms, tonumber(ARGV[2])
 if remaining_ms < ttl_ms then
   remaining_ms = ttl_ms
-  -- Redis skips the out-of-memory check once a script has written, so do a no-op write before the
-  -- ZADD. The lease can then be extended even if the server is out of memory.
+  -- The lease must be extended even if the server is out of memory, when Redis normally rejects
+  -- ZADD. Redis skips its memory check once a script has run a write command, so first run a ZREM
+  -- that removes nothing.
   redis.call('ZREM', KEYS[1], '')
   redis.call('ZADD', KEYS[1], string.format('%.0f', now_ms + ttl_ms), ARGV[1])
   for _, key in ipairs(KEYS) do

@@ -23,12 +23,15 @@ if ARGV[2] == '0' and redis.call('EXISTS', KEYS[3], KEYS[4]) == 0 then
   return {removed}
 end
 
--- Use pcall because the caller must leave the queue even if the lock key has the wrong type.
+-- ZSCORE fails if the lock key has the wrong Redis type. Use pcall to catch the error, because the
+-- caller must still be removed from the queue.
 local expires_at_ms = redis.pcall('ZSCORE', KEYS[1], token)
 local was_owned = type(expires_at_ms) == 'string' and 1 or 0
 
--- If a key other than the lock key has the wrong Redis type, release the lock anyway. Skip the
--- hand-off, because no client can join the queue in that state.
+-- Another application may have stored data of the wrong Redis type in one of the lock's helper
+-- keys, such as the queue. The holder must still be able to release the lock. Do not hand the lock
+-- off to a waiter in this case, because no client can join the queue while a key has the wrong
+-- type.
 local last_fencing_token = redis.pcall('GET', KEYS[2])
 local stored_fencing_str = redis.pcall('ZSCORE', KEYS[5], token)
 for _, reply in ipairs({last_fencing_token, stored_fencing_str,
@@ -57,8 +60,8 @@ if ARGV[2] == '1' then
     redis.call('PEXPIRE', KEYS[4], 60000)
   end
 end
--- The next commands raise an error if the lock key has the wrong type. That is safe now, because
--- the caller has already been removed from the queue.
+-- If the lock key has the wrong Redis type, a command below ends the script with an error. The
+-- caller has already been removed from the queue, so the error cannot leave a queue entry behind.
 if ARGV[2] ~= 'r' then
   redis.call('ZREM', KEYS[1], token)
   redis.call('ZREM', KEYS[5], token, '+' .. token)
@@ -67,7 +70,8 @@ elseif stored_fencing_str and was_owned == 1 and tonumber(expires_at_ms) > now_m
 else
   was_owned = 0
 end
--- shared_admit.lua requires these variables, but their values matter only when acquiring a lock.
+-- The included file shared_admit.lua reads these two variables, so they must be defined. Their
+-- values matter only when acquiring a lock, so these are placeholders.
 local ttl_ms, is_downgraded = nil, false
 
 -- include shared_admit

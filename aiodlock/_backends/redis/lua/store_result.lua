@@ -1,8 +1,8 @@
 -- Cache the result of a `once` call, release the lock, and wake the waiters.
 --
--- The script deletes the queue. Otherwise, a waiter would be handed the lock and would compute the
--- result again. Waiters that did not call `once` still need the lock, and rejoin the queue at their
--- next poll.
+-- The script deletes the queue of waiters, so that no waiter is handed the lock and computes the
+-- result again. Some waiters may want the lock itself and not the result of `once`. Those waiters
+-- rejoin the queue at their next poll.
 --
 -- KEYS[1]  lock (string)
 -- KEYS[2]  queue (zset)
@@ -24,14 +24,15 @@ if value ~= ARGV[1] then
   return {0, value}
 end
 
--- Scripts block the server, so wake only the first 300 waiters. The other waiters find the result
--- at their next poll, within 2 s.
+-- A long script would block the server, so wake only the first 300 waiters (indexes 0 to 299). The
+-- other waiters find the result at their next poll. Waiters poll at least every 2 s.
 local waiters = redis.call('ZRANGE', KEYS[2], 0, 299)
 redis.call('SET', KEYS[3], ARGV[2], 'PX', ARGV[3])
 redis.call('DEL', KEYS[1], KEYS[2])
 for _, waiter in ipairs(waiters) do
   local client_id = string.match(waiter, '^[^:]*:([^:]*)')
-  -- Use pcall so that a denied PUBLISH does not fail the call after the result was stored.
+  -- The Redis user may lack permission to publish. Use pcall to ignore that error, because the
+  -- result is already stored and the waiter will find it at its next poll.
   redis.pcall('PUBLISH', ARGV[4] .. client_id, waiter)
 end
 return {1, false}
