@@ -929,7 +929,7 @@ async def test_readers_and_writers_on_a_quorum_exclude_each_other(fencing: bool)
                 assert sum(vote.error is None for vote in info.votes) == 2
             async with client.writer("x").acquire(wait_timeout=5) as lease:
                 assert await other_client.reader("x").try_acquire() is None
-                with pytest.raises(RuntimeError, match="itself"):
+                with pytest.raises(RuntimeError, match="would deadlock"):
                     await client.reader("x").acquire(wait_timeout=5)
                 if fencing:
                     assert lease.fencing_token > max(first.fencing_token, second.fencing_token)

@@ -215,7 +215,7 @@ def _check_replicas(facts: ServerFacts) -> _CheckResults:
             yield "replica-lag", f"{replica.address}: {replica.state}, lag {replica.lag_s:.0f} s"
     if not facts.replicas:
         if not min_replicas:
-            yield "failover", "no replicas; locks are unavailable if this server is down"
+            yield "failover", "no replicas; locking stops if this server is down"
         return
     yield "async-replication", count
     if min_replicas is not None and not (min_replicas and facts.get_number("min-replicas-max-lag")):
