@@ -190,10 +190,11 @@ async def test_minority_grants_are_released_between_attempts(
 ) -> None:
     """A waiter blocks no node between attempts, and neither does a failed `try_acquire()`."""
     await nodes.set_value(KEY, "another", 0, 2, 4)
-    assert await locks.lock("n").try_acquire() is None
+    # The TTL is long enough that only a release, and not an expiry, can remove a key.
+    lock = locks.lock("n", ttl=3600, retry=Backoff(initial=0.5, maximum=0.5, jitter=0))
+    assert await lock.try_acquire() is None
     await nodes.wait_for_values("another", None, "another", None, "another")
-    retry = Backoff(initial=0.5, maximum=0.5, jitter=0)
-    waiting = asyncio.create_task(locks.lock("n", retry=retry).acquire(wait_timeout=60))
+    waiting = asyncio.create_task(lock.acquire(wait_timeout=3600))
     await wait_until(lambda: locks._runtime is not None and locks._runtime._acquire_loops)
     (acquire_loop,) = locks._runtime._acquire_loops  # type: ignore[union-attr]
     first = acquire_loop.acquisition
