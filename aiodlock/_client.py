@@ -694,10 +694,10 @@ class LockClient:
             UnsupportedFeatureError: The backend is Redlock, etcd or ZooKeeper.
             TypeError, ValueError: The function is not async, the template or an option is invalid,
                 or the default JSON serialization cannot restore the function's declared return
-                type. The decorated function also raises these errors if its result cannot be
-                serialized, or if a template field's value is unsuitable for a lock name: a set, a
-                value that contains a memory address, a secret that prints as asterisks, None, or an
-                empty value. Write `{field!r}` to allow None and empty values.
+                type. A call to the decorated function raises the same errors if its result cannot
+                be serialized, or if a template field would make an unreliable lock name. That
+                applies to sets, objects that print as `<Foo at 0x...>`, masked values such as
+                `SecretStr`, None and empty values. Write `{field!r}` to allow the last two.
         """
         self._factory.check_feature_supported(Feature.ONCE, "once()")
         keep = validate_seconds("keep", keep, minimum=0.1, maximum=clock.MAX_TTL_S)

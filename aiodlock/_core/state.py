@@ -30,9 +30,10 @@ class LeaseStateMachine:
     """Tracks the state and deadline of a lease, and determines why it was lost."""
 
     tracker: AcquisitionTracker | None = None
-    """Emits an event for each state change, or None if events are disabled.
+    """The tracker that emits events, or None if events are disabled.
 
-    Only the `released` event is emitted elsewhere, by `LeaseController` after the release request.
+    This class reports every state change to the tracker except `released`, which `LeaseController`
+    reports after the release request.
     """
     state: LeaseState = "held"
     reason: LostReason | None = None

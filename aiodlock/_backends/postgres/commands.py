@@ -29,7 +29,9 @@ def build_key(prefix: str, name: str) -> str:
 class ProcedureCall:
     """One call in a batch. The meaning of `duration_ms` and `payload` depends on `operation`."""
 
-    owner = holder_slot = ""  # `holder_slot` is stored in the `seat` column. See `sql/tables.sql`.
+    # `holder_slot` identifies a holder's row in a read-write lock or semaphore (the `seat` column
+    # in `sql/tables.sql`). It is empty for the lock's main row.
+    owner = holder_slot = ""
     # The second of the two durations that the procedure accepts. For an acquire call, this is the
     # TTL of the waiter's queue entry. For a release call, it is the TTL of the tombstone (see
     # `ReleaseCall`).

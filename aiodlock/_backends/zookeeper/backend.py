@@ -143,8 +143,8 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             and cooldown_until > clock.now()
             and contender.queue is not None
         ):
-            # `run()` uses a cooldown to back off after a failure. Keep the znode until the cooldown
-            # ends.
+            # ZooKeeper does not support `hold_at_least`, but `LockClient.run` still requests a
+            # cooldown to delay the retry of a failed job. Keep the znode until that cooldown ends.
             contender.expire_at(cooldown_until)
             return ReleaseResult(True, None, False)
         # If the release has not succeeded within `timeout`, the contender keeps trying to delete
