@@ -39,7 +39,7 @@ _DENIED_MESSAGES: Final = {
     -6: "the server is older than ZooKeeper 3.6",
     -8: "the path in the URL is not valid on this server",
     -102: "the znode belongs to another user, or the password is wrong",
-    -108: "the path contains an ephemeral znode",
+    -108: "a parent in the path is an ephemeral znode, which cannot have children",
     -114: "the server rejected the ACL for this user",
     -115: "authentication failed",
     -120: "the server only supports local sessions",
