@@ -210,7 +210,7 @@ def _run(args: argparse.Namespace) -> int:
 
 async def _run_async(command: list[str], client: LockClient, args: argparse.Namespace) -> int:
     """Run the command under the lock and return the exit code."""
-    from aiodlock.cli.run.supervisor import run_once_with_lock, run_periodically
+    from aiodlock.cli.run.supervisor import run_command_with_lock, run_periodically
 
     urls = get_urls(args)
     # If the user is willing to wait for the lock, do not fail here when the server is unreachable.
@@ -221,7 +221,7 @@ async def _run_async(command: list[str], client: LockClient, args: argparse.Name
             client = await switch_to_cluster_client(client, prefix=args.prefix, ttl=args.ttl)
         if args.every is not None:
             return await run_periodically(client, _build_periodic_job_runner(client, args), command)
-        return await run_once_with_lock(client, _build_lock(client, args), command)
+        return await run_command_with_lock(client, _build_lock(client, args), command)
     except LockTimeout as error:
         log.warning("%s", error)
         return int(args.conflict_exit_code)

@@ -39,7 +39,7 @@ _KILL_RESERVE_RATIO: Final = 0.1
 _LOST_GRACE_S: Final = 1.0
 
 
-async def run_once_with_lock(client: LockClient, lock: Lock, command: Sequence[str]) -> int:
+async def run_command_with_lock(client: LockClient, lock: Lock, command: Sequence[str]) -> int:
     """Run `command` once while holding `lock`, and return the exit code.
 
     Args:

@@ -49,7 +49,7 @@ async def scan_for_suspect_keys(probe: ProbeConnection) -> None:
     keys, is_complete = scanned
     result = KeyScanResult(len(keys), is_complete)
     for start in range(0, len(keys), _SCAN_COUNT):
-        if not await _classify_keys(probe, keys[start : start + _SCAN_COUNT], result):
+        if not await _record_suspect_keys(probe, keys[start : start + _SCAN_COUNT], result):
             return
     queues = [key for key in keys if key.endswith(":queue") and key not in result.wrong_type]
     for queue in queues[:_MAX_QUEUES]:
@@ -77,7 +77,7 @@ async def _scan_keys(probe: ProbeConnection) -> tuple[list[str], bool] | None:
     return sorted(keys)[:_MAX_KEYS], cursor == "0" and len(keys) <= _MAX_KEYS
 
 
-async def _classify_keys(
+async def _record_suspect_keys(
     probe: ProbeConnection, keys: Sequence[str], result: KeyScanResult
 ) -> bool:
     """Add the suspicious keys to `result`. Return False if the server rejects the queries."""
