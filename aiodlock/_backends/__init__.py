@@ -78,7 +78,7 @@ def get_server_address(url: str) -> str:
 
 
 def is_redis_url(url: str) -> bool:
-    """Return whether `url` is a Redis URL. A URL with an unknown scheme counts as one."""
+    """Return True unless the scheme of `url` selects a backend other than Redis."""
     return _get_backend_package(url) == "redis"
 
 

@@ -15,8 +15,8 @@ from .._core.tasks import cancel_and_wait
 _T = TypeVar("_T")
 
 DEFAULT_CONNECT_TIMEOUT_S: Final = 10.0
-# After a reply has timed out, `ReplyTimeout` stops shortening the timeout for a while. The length
-# of that period is the request timeout multiplied by this number.
+# `ReplyTimeout` normally waits for half of the request timeout. After a reply times out, it allows
+# the full timeout instead, for the next `_FULL_TIMEOUT_PERIODS * request_timeout` seconds.
 _FULL_TIMEOUT_PERIODS: Final = 5
 
 
@@ -84,14 +84,15 @@ async def open_connection(
 
 
 async def run_connect(connect: Callable[[], Awaitable[_T]]) -> _T:
-    """Await `connect()` in a task that may be abandoned when its event loop closes."""
+    """Await `connect()`, without printing an error if the event loop closes before it finishes."""
     loop = asyncio.get_running_loop()
     try:
         return await connect()
     except Exception:
-        # If the loop has closed, the garbage collector is closing this coroutine. asyncio then
-        # fails to close the half-open connection, and that error replaces `GeneratorExit`. Restore
-        # `GeneratorExit`, because Python would print any other exception to stderr.
+        # If the event loop closes during `connect()`, Python later garbage-collects this coroutine
+        # and raises `GeneratorExit` in it. asyncio's cleanup code then raises another exception,
+        # because it cannot close the connection without a loop. Python would print that exception
+        # to stderr, so raise `GeneratorExit` instead.
         if loop.is_closed():
             raise GeneratorExit from None
         raise
@@ -151,7 +152,7 @@ class TlsContext:
         self.current = create()
 
     def reload_if_changed(self) -> bool:
-        """Replace `current` if the files have changed, and return whether it was replaced."""
+        """Reload the SSL context if its files have changed. Return whether it was reloaded."""
         if (versions := get_file_versions(self._paths)) == self._versions:
             return False
         self._versions = versions

@@ -17,7 +17,7 @@ class DiagnosticsConfig:
 
 
 def classify_latency(latencies_s: Sequence[float], config: DiagnosticsConfig) -> tuple[str, str]:
-    """Return the `aiodlock doctor` finding ID for the measured latencies, and their summary."""
+    """Return the `aiodlock doctor` finding ID (such as "slow") and a summary of the latencies."""
     worst_s = max(latencies_s)
     detail = (
         f"median {format_seconds(statistics.median(latencies_s))},"

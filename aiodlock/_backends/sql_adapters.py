@@ -27,7 +27,7 @@ class SqlAdapter(Protocol):
     """The database connection methods that `SqlFence` and `Lease.guard()` need."""
 
     placeholders: tuple[str, str, str]
-    """The placeholders for a statement's first three parameters."""
+    """The driver's placeholders for the first three SQL parameters, such as `$1`, `$2` and `$3`."""
 
     def will_use_transaction(self) -> bool:
         """Return whether the next statement would run in a transaction. Does no I/O."""
@@ -42,8 +42,8 @@ class SqlAdapter(Protocol):
 async def create_sql_adapter(connection: object) -> SqlAdapter:
     """Return the adapter for a user's connection or session.
 
-    No database driver is imported here. If the user has a connection from a driver, that driver
-    must already be in `sys.modules`.
+    This function looks up database drivers in `sys.modules` instead of importing them. The driver
+    that created `connection` has always been imported already.
     """
     if isinstance(connection, BlockingAdapter | RecordedStatement):
         return connection
@@ -73,9 +73,9 @@ def _create_driver_adapter(connection: object) -> SqlAdapter:
 def _is_driver_instance(connection: object, module_name: str, *class_names: str) -> bool:
     module = sys.modules.get(module_name)
     classes = tuple(getattr(module, name) for name in class_names if hasattr(module, name))
-    # Monitoring tools often wrap a connection in a proxy that imitates the connection's
-    # `__class__`. `isinstance()` does not recognize such a proxy for an asyncpg connection, because
-    # asyncpg customizes that check, so compare `__class__` directly.
+    # Monitoring tools often wrap a connection in a proxy whose `__class__` attribute returns the
+    # connection's class. asyncpg customizes `isinstance()` in a way that rejects these proxies, so
+    # check `__class__` directly.
     return issubclass(connection.__class__, classes)
 
 
@@ -131,8 +131,9 @@ class _SqliteAdapter:
         self._connection = connection
 
     def will_use_transaction(self) -> bool:
-        # By default, sqlite3 begins a transaction before the first write. Since Python 3.12,
-        # `autocommit=True` turns that off. Older versions and aiosqlite do not have this attribute.
+        # By default, sqlite3 begins a transaction before the first write. Setting
+        # `isolation_level=None` or `autocommit=True` turns that off. The `autocommit` attribute
+        # does not exist before Python 3.12, or in aiosqlite.
         begins_implicitly = self._connection.isolation_level is not None
         begins_implicitly = (
             begins_implicitly and getattr(self._connection, "autocommit", None) is not True
@@ -162,7 +163,7 @@ class _AiosqliteAdapter(_SqliteAdapter):
 
 
 class _SqlAlchemyAdapter:
-    """Runs statements through SQLAlchemy, so that SQLAlchemy tracks their transaction."""
+    """Runs statements on a SQLAlchemy connection, in the transaction that SQLAlchemy manages."""
 
     def __init__(self, connection: Any, driver: SqlAdapter, *, autocommits: bool) -> None:
         self.placeholders = driver.placeholders
@@ -173,7 +174,8 @@ class _SqlAlchemyAdapter:
     @classmethod
     async def from_connection(cls, connection: Any) -> SqlAdapter:
         if not connection.in_transaction():
-            # SQLAlchemy would otherwise begin the transaction on the first statement.
+            # SQLAlchemy normally begins a transaction on the first statement. Begin it now, because
+            # the fence checks for a transaction before it runs any statement.
             await connection.begin()
         raw = await connection.get_raw_connection()
         # With asyncpg, SQLAlchemy does not send BEGIN until the first statement. Before that, the
@@ -244,8 +246,8 @@ class BlockingAdapter:
         elif _is_driver_instance(driver_connection, "psycopg", "Connection") or _is_driver_instance(
             driver_connection, "psycopg2.extensions", "connection"
         ):
-            # This async adapter is only used to read the transaction status, which works in the
-            # same way on blocking psycopg 2 and psycopg 3 connections.
+            # `_PsycopgAdapter` is meant for async connections, but this class uses it only to read
+            # the transaction status. That also works on blocking psycopg 2 and 3 connections.
             self._driver = _PsycopgAdapter(driver_connection)
         else:
             # Show only the type, because a connection's `repr()` may include the password.
@@ -298,7 +300,7 @@ class _DjangoAdapter(BlockingAdapter):
 
 
 class _BlockingSqlAlchemyAdapter(BlockingAdapter):
-    """Runs statements through SQLAlchemy, so that SQLAlchemy tracks their transaction."""
+    """Runs statements on a SQLAlchemy connection, in the transaction that SQLAlchemy manages."""
 
     async def fetch_one(self, statement: str, parameters: tuple[Any, ...]) -> Row:
         result = self._connection.exec_driver_sql(statement, parameters or None)
@@ -331,7 +333,7 @@ class RecordedStatement:
             self._in_transaction = adapter.in_transaction()
         except Exception as error:
             # Store database errors, so that the backend can check whether a lost lease caused them.
-            # Re-raise any other exception immediately, such as Celery's `SoftTimeLimitExceeded`.
+            # Re-raise any other exception, such as Celery's `SoftTimeLimitExceeded`, immediately.
             if not _is_database_error(error):
                 raise
             self._outcome = error

@@ -75,7 +75,7 @@ class ParsedUrl:
     password: str = field(repr=False)
     options: Mapping[str, str] = field(repr=False)
     credentials: Credentials | None = None
-    """Credentials that override the password in the URL, and optionally the user name."""
+    """Overrides the URL's password, and also its user name if the credentials include one."""
 
     @property
     def connect_timeout(self) -> float | None:
@@ -124,7 +124,8 @@ def normalize_url(url: object) -> str:
         TypeError: `url` is neither a string nor a URL object.
         ValueError: `url` has no scheme, or contains a control character.
     """
-    # pydantic's secrets and SQLAlchemy's URLs hide the password when they are passed to `str()`.
+    # `url` may be a pydantic secret or a SQLAlchemy URL. Calling `str()` on either would mask the
+    # password, so use their own methods to get the full URL.
     if hasattr(url, "get_secret_value"):
         url = url.get_secret_value()
     if hasattr(url, "render_as_string"):
@@ -204,7 +205,8 @@ def parse_endpoint(text: str, default_port: int) -> Endpoint:
         if parts.port == 0:
             raise ValueError
     except ValueError:
-        # The errors from the standard library quote the text, which could be part of a password.
+        # Hide the original error, because its message may quote `text`. If the URL is malformed,
+        # `text` could contain part of the password.
         raise ValueError(problem) from None
     return Endpoint(host, parts.port or default_port)
 
@@ -237,10 +239,10 @@ def create_tls_context(
     """Return a context that verifies the server's certificate and host name.
 
     Args:
-        url: The URL with the paths of the PEM files.
-        names: The query parameters for the certificate authorities, the client certificate and the
-            client's private key. If the URL names no certificate authorities, those of the
-            system are trusted.
+        url: The server URL. Its query parameters give the paths of the PEM files.
+        names: The names of the query parameters for the CA file, the client certificate and the
+            client's private key, in that order. If the URL specifies no CA file, the system's CA
+            certificates are used.
         key_password: The password of the private key.
         alpn: The name of the protocol to announce in the TLS handshake, if any.
 
@@ -312,10 +314,9 @@ def _parse_query(query: str) -> dict[str, str]:
 
 
 def _make_option_error(options: Mapping[str, str], name: str, problem: str) -> ValueError:
-    # The error normally quotes `name`, but `name` could be part of a password that was not
-    # percent-encoded. If a password contains "?", the rest of it is parsed as the query, which then
-    # contains an "@". If a `password` parameter contains "&", the rest of it is parsed as the next
-    # parameter. Leave `name` out of the message in both cases.
+    # If a password is not percent-encoded, part of it can be mistaken for a parameter name, like
+    # "ret" in "redis://:sec?ret@host" or "redis://host?password=sec&ret". To avoid revealing the
+    # password, leave `name` out of the message if the URL resembles either example.
     names = list(options)
     previous = names[names.index(name) - 1] if name in names[1:] else ""
     logins = ("user", "username", "password")

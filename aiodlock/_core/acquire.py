@@ -12,8 +12,8 @@ by itself, so a lost, late or forged notification cannot create a second holder.
 the loop releases the lock on every node before it tries again. Otherwise, two clients that each
 locked some of the nodes would block each other.
 
-Both loops wait in the client while it has too many waiters for the lock, or too many requests in
-flight. `backpressure.py` describes those limits.
+If the client already has too many waiters for the lock, or too many requests in flight, both loops
+wait before they contact the server. `backpressure.py` describes those limits.
 
 A wait ends after `wait_timeout`. The last attempt is made at that deadline, so the caller still
 gets a lock that is released just before then. If no timeout is set, the loop gives up only after
@@ -130,14 +130,14 @@ class RuntimeForAcquireLoop(Protocol):
         """Raise `RuntimeError` if the current task would wait forever for a lock that it holds."""
 
     def get_controllers(self, name: str) -> Collection[LeaseController]:
-        """Return this client's leases on a lock."""
+        """Return the controllers of this client's leases on the lock `name`."""
 
 
 class AcquireLoop:
     """Base class that retries one acquisition until it succeeds, times out or fails."""
 
     # These fields rarely change, so their defaults are stored on the class to save memory.
-    has_waited = False  # True after a failed attempt or a wait in the client.
+    has_waited = False  # True if an attempt failed, or the caller had to queue inside the client.
     _is_closed = False
     _wakeup_pending = False  # True if the waiter was notified after its last attempt was sent.
     _wakeup: asyncio.Future[None] | None = None
@@ -176,8 +176,8 @@ class AcquireLoop:
         if wait_timeout is None:
             self._deadline = math.inf
         else:
-            # With wait_timeout=0, a request that gets no response is still retried, so the deadline
-            # is one request timeout away.
+            # wait_timeout=0 means not to wait for a busy lock, but the server still needs time to
+            # respond. In that case, allow `request_timeout` for the request and any retries.
             self._deadline = self._started_at + (wait_timeout or options.request_timeout)
 
     @property
@@ -196,8 +196,8 @@ class AcquireLoop:
             RuntimeError: The client was closed, the task already holds the lock and would wait
                 forever, or two Redlock nodes are the same server.
         """
-        # If this is the client's only acquisition of the lock, it already has a slot: the limiter
-        # was created for it, with one slot taken.
+        # Each acquisition needs a slot in the lock's waiter limiter. A new limiter reserves a slot
+        # for the acquisition that created it, so only later acquisitions have to ask for one.
         if self._waiter_limiter.user_count > 1:
             await self._wait_for_waiter_slot()
         is_last_attempt = False
@@ -237,14 +237,15 @@ class AcquireLoop:
             is_last_attempt = self._is_timed_out()
 
     def _raise_if_giving_up(self, *, is_last_attempt: bool) -> None:
-        """Raise the error that ends the wait, unless the failed attempt should be repeated."""
-        # A wait without a timeout gives up only after a long outage. If the server responded to the
-        # last attempt, the outage is over, so keep waiting.
+        """Decide whether to retry after a failed attempt. Return to retry, or raise to give up."""
+        # A wait without a timeout (an infinite deadline) gives up only after a long server outage.
+        # If the server responded to what was meant to be the final attempt, the outage is over.
+        # `_is_timed_out()` then returns False, and the wait continues.
         if is_last_attempt and (self._deadline < math.inf or self._is_timed_out()):
             raise self._make_timeout_or_outage_error()
-        # With wait_timeout=0, the first response from the server is final. An attempt that got no
-        # response is repeated until the deadline, but only if its request was sent, or if the
-        # deadline was extended to allow for a slow connection.
+        # With wait_timeout=0, give up after one failed attempt. There are two exceptions, in which
+        # the client retries until the deadline: a request was sent but got no response, or the
+        # deadline was extended to give a slow connection time to open.
         if self._is_single_attempt and (
             self._last_error is None
             or not (self.acquisition.was_sent or self._is_deadline_extended)
@@ -265,8 +266,8 @@ class AcquireLoop:
     async def _wait_for_waiter_slot(self) -> None:
         """Wait behind the client's other waiters for this lock. Raises the same errors as `run`."""
         limiter = self._waiter_limiter
-        # The waiters for a lock that was handed over cannot proceed until its ticket is adopted, so
-        # an adoption must not wait behind them.
+        # After `hand_over()`, the lock stays held until `adopt()` takes it over. If `adopt()`
+        # queued behind the lock's waiters, they would block each other, so let it skip the queue.
         if type(self.acquisition) is TicketAcquisition:
             limiter.acquire_beyond_limit()
             return
@@ -282,9 +283,9 @@ class AcquireLoop:
             limiter.admit_if_holder(waiter, holders)
         await self._wait_locally(waiter, self._deadline)
         if not (waiter.is_admitted or waiter.response or limiter.last_refusal):
-            # The wait timed out before any of this client's requests for the lock was refused, so
-            # the lock may be free. Wait briefly once more, in case a slot opens or a response
-            # arrives.
+            # The wait timed out, but the server has not refused this lock to any of the client's
+            # tasks yet, so the lock may be free. Wait a little longer, in case this task gets a
+            # slot in the limiter or the server responds to another task's request.
             waiter = self._create_local_waiter(limiter, Lane.NEW)
             await self._wait_locally(waiter, clock.now() + LAST_ATTEMPT_TIMEOUT_S)
         if not waiter.is_admitted:
@@ -315,8 +316,8 @@ class AcquireLoop:
 
     def _choose_lane(self, *, is_overdue: bool) -> Lane:
         if is_overdue or self._is_single_attempt:
-            # Acquisitions of one lock must join the server's queue in order. If earlier ones are
-            # still waiting to send their first request, wait in the same lane, behind them.
+            # Acquisitions of one lock must reach the server in order. If neither this acquisition
+            # nor an earlier one has sent a request yet, wait behind the earlier one in `Lane.NEW`.
             would_overtake = not self._has_attempted and self._waiter_limiter.unsent_count
             return Lane.NEW if would_overtake else Lane.LAST_ATTEMPT
         if not self._has_attempted:
@@ -333,10 +334,10 @@ class AcquireLoop:
         return LocalWaiter(limiter, lane, self._started_at, max_outage_s)
 
     async def _wait_locally(self, waiter: LocalWaiter, deadline: float) -> None:
-        """Wait in the client until `waiter` gets a slot, is dismissed, or reaches `deadline`.
+        """Wait until `waiter` gets a slot in its limiter, is dismissed, or reaches `deadline`.
 
-        With wait_timeout=0, `deadline` is ignored. Such a call must not fail merely because the
-        client is busy.
+        An acquisition with wait_timeout=0 ignores `deadline` here. Otherwise, it could fail to get
+        a free lock merely because the client's other acquisitions occupy all the slots.
         """
         self._raise_if_closed()
         self.has_waited = True
@@ -354,22 +355,22 @@ class AcquireLoop:
         if not self._has_attempted:
             self._local_wait_s += waited_s
         if self._is_single_attempt:
-            # With wait_timeout=0, the deadline only limits how long the server may take to respond.
-            # Time spent waiting in the client does not count, so postpone the deadline.
+            # With wait_timeout=0, the deadline is meant to limit only the server's response time.
+            # Postpone it by the time that this acquisition was queued inside the client.
             self._deadline += waited_s
         if limiter.error is not None and self._outage_started_at is None:
-            # The server went down while this acquisition was waiting in the client. Measure the
-            # outage from when it began. Otherwise, each waiter would start measuring only once it
-            # got a slot, and the last waiters would give up far too late.
+            # The server was down while this acquisition was queued inside the client. Count that
+            # time as part of the outage. Otherwise, each acquisition would start timing the outage
+            # only when its turn came, and the last ones in the queue would give up far too late.
             self._outage_started_at = max(limiter.outage_started_at, self._started_at)
 
     def _inform_local_waiters(
         self, requests: Limiter, response: Refused | TransientError, sent_at: float
     ) -> None:
-        """Report a refusal or an error to the acquisitions that are waiting in the client.
+        """Share a refusal or an error with the acquisitions that are queued inside the client.
 
-        Those acquisitions send no requests, so this is how they learn that the lock is held or that
-        the server is down.
+        Those acquisitions send no requests of their own. They rely on this method to learn that the
+        lock is held or that the server is down.
         """
         limiter = self._waiter_limiter
         if isinstance(response, TransientError) and not _is_undecided(response):
@@ -387,8 +388,8 @@ class AcquireLoop:
     ) -> LockTimeout | ServerUnreachable:
         """Build the error for an acquisition that gave up while it was waiting in the client.
 
-        `response` is the refusal or error, received by another acquisition, that ended the wait. It
-        is None if the wait timed out.
+        The wait can end early when another acquisition gets a refusal or an error from the server.
+        `response` is that refusal or error, or None if the wait timed out.
         """
         name, limiter = self.acquisition.name, self._waiter_limiter
         requests = self._context.request_limiters[self._backend.get_shard(name)]
@@ -457,8 +458,8 @@ class AcquireLoop:
     def _record_error(self, error: TransientError, sent_at: float) -> None:
         timeout = self._attempt_timeout
         is_timeout, is_connecting = has_timed_out(sent_at, timeout), self._backend.is_connecting
-        # An attempt near the deadline gets only the time that is left, and may time out for that
-        # reason alone. Keep the previous error in that case, because it shows the real problem.
+        # An attempt made just before the deadline has a shortened timeout, so it can time out even
+        # on a healthy server. If it does, keep the more useful error from an earlier attempt.
         if self._last_error is None or not is_timeout or timeout == self._options.request_timeout:
             self._last_error, self._is_connecting = error, is_timeout and is_connecting
         # With wait_timeout=0, the deadline is one request timeout away, which may be too soon for a
@@ -534,8 +535,9 @@ class AcquireLoop:
     def _is_refusal_stale(self) -> bool:
         """Whether the last "lock is held" response is too old to justify a `LockTimeout`.
 
-        If so, the caller gets `ServerUnreachable` instead. A wait without a timeout can fail only
-        because of an outage, so for such a wait this property is always true.
+        If a wait ends during an outage and this property is true, the caller gets
+        `ServerUnreachable` instead. The property is always true for a wait that has no timeout,
+        because such a wait must never raise `LockTimeout`.
         """
         max_age_s = self._options.request_timeout + clock.compute_poll_interval(
             self._timings.waiter_ttl_s
@@ -556,8 +558,9 @@ class AcquireLoop:
             return
         if self._has_warned:
             return
-        # Do not count the time spent waiting in the client. During a burst, thousands of
-        # acquisitions can wait there for a long time, and each of them would log a warning.
+        # During a burst, thousands of acquisitions can queue inside the client for a long time
+        # before they send their first request. Do not count that time, or each of them would log a
+        # warning.
         waited_s = clock.now() - self._started_at - self._local_wait_s
         if self._options.is_standby:
             waited_s = 0.0
@@ -575,7 +578,7 @@ class AcquireLoop:
 
 
 class QueuedAcquireLoop(AcquireLoop):
-    """An acquire loop that joins the server's queue, and polls periodically and when notified."""
+    """Waits in the server's queue, polling at regular intervals and after each notification."""
 
     _backend: SupportsQueue
     _backoff_count = 0
@@ -589,8 +592,8 @@ class QueuedAcquireLoop(AcquireLoop):
         self._wakeup_pending = True
         if (waiter := self._local_waiter) is not None and waiter.lane is Lane.POLL:
             waiter.limiter.move(waiter, Lane.NOTIFIED)
-        # If the last request failed, wait for the full backoff delay. Otherwise, a server that
-        # drops every connection would be flooded with requests.
+        # Do not cut the backoff delay short after a failed request. Retrying early could flood a
+        # server that keeps dropping connections.
         if self._consecutive_failures == 0:
             self._interrupt_sleep()
 
@@ -627,8 +630,8 @@ class QueuedAcquireLoop(AcquireLoop):
             delay = clock.apply_jitter(max_delay, random.random())
         refused = self._last_refusal
         # The server sends no notification when a lease expires, so the first waiter in the queue
-        # polls at the expiry time. Waiters for a `LockClient.run` job also poll then, whatever
-        # their position, because any waiter's poll makes the server notify the first waiter.
+        # polls at the expiry time. For a `LockClient.run` job, every waiter polls at that time.
+        # Whichever poll arrives first makes the server notify the waiter at the front of the queue.
         if refused and refused.ttl_left is not None and (refused.queue_position == 0 or is_standby):
             delay = min(delay, refused.ttl_left + _EXPIRY_SLACK_S)
         return delay
@@ -660,7 +663,7 @@ class RetryAcquireLoop(AcquireLoop):
         )
 
     async def _clean_up_failed_attempt(self) -> None:
-        """Unlock the nodes that the last attempt locked, and create a new owner token."""
+        """Release the lock on any nodes that granted it, and switch to a new owner token."""
         # Errors can be ignored here. If a node does not respond, the lock on that node expires
         # after the TTL.
         timeout = min(
@@ -672,7 +675,7 @@ class RetryAcquireLoop(AcquireLoop):
 
 
 def _is_undecided(error: TransientError) -> bool:
-    """Return whether most Redlock nodes responded but disagreed, which is not an outage."""
+    """Return whether a majority of the Redlock nodes responded, but their votes were split."""
     return isinstance(error, NoMajorityError) and error.outcome == "undecided"
 
 

@@ -56,8 +56,8 @@ class Acquisition(Generic[StateT]):
         handed_over: The acquisition that represents the hand-over ticket, once `Lease.hand_over`
             has been called. The server may have stored the ticket even if that call failed, so a
             release must remove the ticket too.
-        was_sent: Whether an acquire request was sent. With Redlock, it must have been sent to a
-            majority of the nodes.
+        was_sent: Whether an acquire request was sent. With Redlock, this is true only if the
+            request was sent to a majority of the nodes.
         needs_release: Whether the server may have a lease or queue entry to clean up. Also true if
             a request that is still in flight could create one.
         backend_state: Private data of the backend. None until the first request.
@@ -164,7 +164,10 @@ class GraceStatus(NamedTuple):
 
 
 class NotOwned(NamedTuple):
-    """The response when a lease no longer exists. `value` is the lock's current value, if any."""
+    """The response when the caller's lease no longer exists on the server.
+
+    `value` is what the server now stores for the lock (such as another holder's lease), or None.
+    """
 
     value: str | None
 
@@ -321,15 +324,19 @@ class TransientError(Exception):
 
 
 def has_timed_out(sent_at: float, timeout: float) -> bool:
-    """Return whether a failed request used up its timeout. Timers can fire slightly early."""
+    """Return whether a failed request used up its timeout.
+
+    Timers can fire slightly early, so a request counts as timed out after 90% of `timeout`.
+    """
     return clock.now() - sent_at >= 0.9 * timeout
 
 
 class RetryErrors:
     """Chooses the error to report for a call that made several failed attempts.
 
-    The last attempt usually gets only the time that is left, and times out for that reason alone.
-    Its error would hide the real problem, so the error from the attempt before it is kept.
+    The last attempt often starts just before the call's deadline, and times out only because it has
+    so little time. Reporting that timeout would hide the real problem. A timeout therefore never
+    replaces the error from an earlier attempt.
     """
 
     _error: TransientError | None = None
@@ -439,7 +446,7 @@ class Waiter(Protocol):
     """An object that the backend notifies when a waiting acquisition should try again."""
 
     def wake(self) -> None:
-        """Poll the server, because the state of the lock has changed."""
+        """Tell the waiter to poll the server now, because the lock's state may have changed."""
 
 
 class Backend(ABC, Generic[StateT]):
@@ -470,9 +477,10 @@ class Backend(ABC, Generic[StateT]):
         """The limits on this client's concurrent acquisitions."""
 
     def get_shard(self, name: str) -> str:
-        """Identify the server that stores a lock, if the locks are divided among several servers.
+        """Return an ID for the shard (server) that stores a lock, or "" if locks are not sharded.
 
-        Each shard has its own request limit, so that an unresponsive shard cannot delay the others.
+        The client limits concurrent requests separately for each shard, so that an unresponsive
+        shard cannot delay requests to the others.
         """
         return ""
 
@@ -527,9 +535,9 @@ class Backend(ABC, Generic[StateT]):
     ) -> ReleaseResult:
         """Forcibly remove a holder or waiter, without notifying its client.
 
-        `token` is the owner token to remove. To remove a cooldown or a lock that another library
-        created, pass the whole stored value as `token`. A failed request is not retried after this
-        method returns.
+        `token` is the owner token to remove. For a cooldown, or for a lock that another library
+        created, pass the whole stored value instead. If the request fails, the backend does not
+        keep retrying it in the background.
         """
 
     @abstractmethod
@@ -722,7 +730,8 @@ class BackendFactory(ABC):
     def copy_for_stall_guard(self) -> BackendFactory | None:
         """Return a factory for the same server that another thread can use. Does not connect.
 
-        Returns None if the `max_stall` option is allowed but has no effect.
+        Returns None if the server is an in-process fakeredis server. The client then accepts the
+        `max_stall` option but ignores it.
 
         Raises:
             UnsupportedFeatureError: The backend does not support `max_stall`.

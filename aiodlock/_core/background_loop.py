@@ -71,7 +71,7 @@ def is_loop_thread() -> bool:
 def get_caller() -> object:
     """Return the current thread, or the current greenlet if gevent has patched the process.
 
-    The object itself is returned because the ID of a finished thread can be reused.
+    This returns an object rather than an ID, because a new thread can reuse a finished thread's ID.
     """
     gevent = _get_gevent()
     return threading.current_thread() if gevent is None else gevent.getcurrent()
@@ -88,8 +88,9 @@ def has_finished(caller: object) -> bool:
 class Call(Generic[_T]):
     """One call of an async function on the background loop, on behalf of the current thread.
 
-    The function runs at most once, with a copy of the thread's context variables. If a method of
-    this class is interrupted by an exception, the thread can still call `finish` or `abort`.
+    The function runs at most once, with a copy of the thread's context variables. An exception such
+    as `KeyboardInterrupt` can interrupt the thread while it is in a method of this class. The
+    thread can then call `finish` to let the function complete, or `abort` to cancel it.
     """
 
     _task: asyncio.Task[None] | None = None
@@ -110,10 +111,10 @@ class Call(Generic[_T]):
         get_loop().submit(functools.partial(self._start, None))
 
     def result(self) -> _T:
-        """Run the function, and return its result or raise its exception.
+        """Run the function on the background loop, and return its result or raise its exception.
 
         Raises:
-            RuntimeError: The caller is the background loop itself, or the interpreter is exiting.
+            RuntimeError: Called from the background loop's thread, or the interpreter is exiting.
         """
         if not can_wait():
             raise RuntimeError(
@@ -138,9 +139,9 @@ class Call(Generic[_T]):
         """Cancel the function and wait for it. If it has already returned, call `undo(result)`."""
 
         async def cancel_and_undo() -> None:
-            # The loop runs callbacks in order, so any request to start the function has been
-            # processed by now. If there is no task, the function has either finished or will never
-            # start. Otherwise, the task is already running and can handle a cancellation.
+            # The loop runs callbacks in order, so if the function was submitted before `abort` was
+            # called, it has started by now and can handle a cancellation. If `_task` is None, the
+            # function has already finished or was never submitted.
             if self._task is not None and self._task.cancel():
                 await asyncio.wait((self._task,))
             if self._has_result and undo is not None:
@@ -196,7 +197,11 @@ def run(function: Callable[[], Awaitable[_T]]) -> _T:
 
 
 def run_to_completion(function: Callable[[], Awaitable[_T]]) -> _T:
-    """Run `function` on the background loop. Let it finish if the calling thread is interrupted."""
+    """Run `function` on the background loop and return its result.
+
+    If the calling thread is interrupted, for example by Ctrl-C, wait for `function` to finish
+    before re-raising the exception.
+    """
     call = Call(function)
     try:
         return call.result()
@@ -207,7 +212,7 @@ def run_to_completion(function: Callable[[], Awaitable[_T]]) -> _T:
 
 def can_wait() -> bool:
     """Return whether the current thread can wait for the background loop without hanging."""
-    # Daemon threads no longer run once the interpreter is finalizing.
+    # The loop runs in a daemon thread, and daemon threads stop once the interpreter is finalizing.
     return not sys.is_finalizing() and not is_loop_thread()
 
 
@@ -220,8 +225,9 @@ class _Event:
     def __init__(self) -> None:
         gevent = _get_gevent()
         if gevent is None:
-            # `threading.Event` is not used, because it is written in Python. An exception from a
-            # signal handler could leave its internal mutex locked, which would block the loop.
+            # `threading.Event` is written in Python, so an exception such as KeyboardInterrupt can
+            # interrupt `wait()` and leave the event's internal mutex locked. The background loop
+            # would then hang in `set()`. Use a plain lock instead, which is implemented in C.
             lock = _thread.allocate_lock()
             lock.acquire()
             self._wait, self.set = lock.acquire, lock.release
@@ -334,8 +340,8 @@ def _run_loop(started: _Event, errors: list[Exception]) -> None:
     finally:
         started.set()
     if not is_first:
-        # Another thread has already created the loop. This happens if a caller of `get_loop` was
-        # interrupted while that thread was starting, and the next caller started this one.
+        # If `get_loop` is interrupted while it waits for the loop's thread to start, the next call
+        # can start a second thread. The other thread registered its loop first, so discard ours.
         loop.close()
         return
     while True:
@@ -364,9 +370,9 @@ def _get_gevent() -> Any:
 
 
 def _forget_loops_after_fork() -> None:
-    # Process IDs are reused, so a forked process could get the ID of an ancestor that has exited.
-    # It would then find that ancestor's loop in `_loops` and wait forever, because no thread runs
-    # that loop.
+    # A forked process inherits `_loops`, but not the threads that run the loops. `_loops` is keyed
+    # by process ID, and IDs are reused. A process that got the ID of a dead ancestor would use that
+    # ancestor's loop and hang, so remove the inherited entries.
     _inherited_loops.extend(_loops.values())
     _loops.clear()
     _start_mutexes.clear()

@@ -51,7 +51,7 @@ class StartPacer:
 
     def __init__(self) -> None:
         self.is_active = False
-        """Whether acquisitions are being delayed. If so, new ones must wait behind them."""
+        """Whether a burst is being started in batches. If so, new acquisitions must queue too."""
         self._turns: deque[asyncio.Future[None]] = deque()
 
     def wait_for_turn(self) -> asyncio.Future[None]:
@@ -76,8 +76,9 @@ class Lane(enum.IntEnum):
     """The queue in which an acquisition waits for a slot in a limiter.
 
     A limiter serves its lanes in rotation, and each lane in FIFO order, so a burst in one lane
-    cannot starve the others. If polls had priority, for example, they could occupy every request
-    slot. A holder that needs a second lock could then never acquire it and finish its work.
+    cannot starve the others. For example, suppose that many tasks are polling for a lock whose
+    holder needs a second lock to finish its work. If polls had priority, they could occupy every
+    slot, and the holder could never request the second lock.
     """
 
     NEW = 0
@@ -97,8 +98,8 @@ class LocalWaiter:
         started_at: When the acquisition began.
         max_outage_s: How long the acquisition tolerates an outage before it gives up.
         is_admitted: Whether the waiter was given a slot.
-        response: The refusal or error that made this waiter give up, if any. It comes from another
-            acquisition's request, because a local waiter sends none of its own.
+        response: The refusal or error that made this waiter give up, if any. A local waiter sends
+            no requests, so this is a response that another acquisition received.
     """
 
     __slots__ = (
@@ -132,8 +133,10 @@ class LocalWaiter:
 class Limiter:
     """A FIFO semaphore that also tells its waiters about server outages.
 
-    Local waiters send no requests, so they learn about an outage from the acquisitions that have a
-    slot. Unlike with `asyncio.Semaphore`, cancelling a waiter takes constant time.
+    An acquisition that is waiting for a slot sends no requests, so it cannot detect an outage
+    itself. The acquisitions that hold a slot therefore report their request errors to the limiter.
+
+    Unlike with `asyncio.Semaphore`, cancelling a waiter takes constant time.
     """
 
     # Almost every acquisition creates a limiter, but most limiters never change these attributes.
@@ -147,8 +150,9 @@ class Limiter:
     _first_failure_at = 0.0
     _next_outage_check_at = 0.0
     _slots_in_use = 0
-    _resuming_count = 0  # The number of admitted waiters whose tasks have not resumed yet.
-    # The lanes that have waiters, in the order of their next turns. Each lane is an ordered set.
+    _resuming_count = 0  # The number of waiters that were given a slot but have not resumed yet.
+    # The waiters in each non-empty queue (see `Lane`), oldest first. The queues take turns, and the
+    # first queue in this dict gets the next free slot.
     _lanes: dict[Lane, OrderedDict[LocalWaiter, None]] | None = None
 
     def __init__(self, limit: int) -> None:
@@ -156,7 +160,7 @@ class Limiter:
 
     @property
     def waiter_count(self) -> int:
-        """The number of local waiters."""
+        """The number of acquisitions that are waiting for a slot in this limiter."""
         return sum(map(len, self._lanes.values())) if self._lanes else 0
 
     def try_acquire(self) -> bool:
@@ -194,7 +198,7 @@ class Limiter:
                 self._dequeue(waiter)
 
     def release(self) -> None:
-        """Give up a slot, and pass it to the first waiter of the lane whose turn it is."""
+        """Free a slot and give it to the next waiter. The queues (see `Lane`) take turns."""
         self._slots_in_use -= 1
         lanes = self._lanes
         while lanes and self._slots_in_use < self._limit:
@@ -206,7 +210,7 @@ class Limiter:
             self._admit(waiter)
 
     def move(self, waiter: LocalWaiter, lane: Lane) -> None:
-        """Move `waiter` to the back of another lane, if it is still waiting."""
+        """Move `waiter` to the back of the queue for `lane`, if it is still waiting."""
         if not waiter.future.done():
             self._dequeue(waiter)
             waiter.lane = lane
@@ -217,14 +221,17 @@ class Limiter:
         self.responded_at, self.error = now, None
 
     def record_failure(self, error: TransientError, sent_at: float) -> None:
-        """Record a failed request. Dismiss each waiter whose `max_outage_s` has been exceeded."""
+        """Record a failed request, which starts or continues an outage.
+
+        A waiter that has waited through `max_outage_s` seconds of the outage is woken with `error`.
+        """
         now = clock.now()
         if self.error is None:
             self.outage_started_at, self._first_failure_at = max(sent_at, self.responded_at), now
         self.error = error
         # If the event loop was blocked, all the requests in flight can time out although the server
-        # is healthy. Therefore, dismiss waiters only if this request was sent after the first
-        # failure.
+        # is healthy. Those failures do not prove an outage, so give up on waiters only when a
+        # request that was sent after the first failure has also failed.
         if self._lanes and sent_at >= self._first_failure_at and now >= self._next_outage_check_at:
             self._next_outage_check_at = now + _OUTAGE_CHECK_INTERVAL_S
             for waiters in self._lanes.values():
@@ -233,8 +240,8 @@ class Limiter:
                         waiter.dismiss(error)
 
     def _admit(self, waiter: LocalWaiter) -> None:
-        # The garbage collector can free the slot of an abandoned task after the event loop has been
-        # closed. A waiter can no longer be woken at that point.
+        # This method can run after the event loop has closed, if an unfinished task releases its
+        # slot while being garbage-collected. Waking a waiter on a closed loop would raise an error.
         if not waiter.future.done() and not waiter.future.get_loop().is_closed():
             self._slots_in_use += 1
             self._resuming_count += 1
@@ -258,8 +265,9 @@ class Limiter:
 class WaiterLimiter(Limiter):
     """Limits how many of a client's acquisitions compete for one lock on the server.
 
-    The first acquisition of a lock creates the limiter, so a new limiter already has one slot in
-    use. All waiters are in `Lane.NEW`.
+    The limiter is created when the first task starts to acquire the lock. That task gets a slot
+    immediately, so a new limiter already has one slot in use. Tasks that have to wait for a slot
+    all join the same queue, `Lane.NEW`.
     """
 
     _slots_in_use = 1
@@ -270,7 +278,7 @@ class WaiterLimiter(Limiter):
     last_refusal: Refused | None = None
     """The most recent response in which the server refused the lock."""
     is_blocked = False
-    """Whether the lock is known to be unavailable, because the server refused a waiter."""
+    """Whether the server has refused the lock to a task of this client that is still waiting."""
     _non_blocking: dict[LocalWaiter, None] | None = None  # Used as an ordered set.
     _new_waiters: dict[object, LocalWaiter] | None = None
 
@@ -281,8 +289,9 @@ class WaiterLimiter(Limiter):
     def dismiss_when_blocked(self, waiter: LocalWaiter) -> None:
         """Make a waiter with wait_timeout=0 give up as soon as an earlier waiter is refused.
 
-        A full limiter does not mean that the lock is unavailable. The earlier acquisitions may all
-        succeed, for example if they are readers, so `waiter` stays in line until one is refused.
+        Even if all of the limiter's slots are taken, the lock may still be available. For example,
+        the tasks ahead of `waiter` may all be readers that can share the lock. `waiter` therefore
+        stays in line until the server refuses the lock to one of those tasks.
         """
         if self._non_blocking is None:
             self._non_blocking = {}
@@ -293,8 +302,9 @@ class WaiterLimiter(Limiter):
     def record_refusal(self, refused: Refused, *, is_waiting: bool) -> None:
         """Record that the server refused the lock to one of this client's acquisitions.
 
-        `is_waiting` is true if that acquisition will keep waiting for the lock. In that case, the
-        local waiters with wait_timeout=0 give up.
+        `is_waiting` is true if that acquisition will keep waiting for the lock. In that case, any
+        acquisitions with wait_timeout=0 that are still queued in this limiter give up, because
+        they cannot get the lock immediately.
         """
         self.last_refusal = refused
         if is_waiting:
@@ -306,14 +316,16 @@ class WaiterLimiter(Limiter):
     def admit_if_holder(self, waiter: LocalWaiter, holders: Iterable[LeaseController]) -> None:
         """Let `waiter` bypass the limit if the current task already holds the lock.
 
-        The waiters that have the slots may be waiting for this task to release the lock, so no slot
-        would ever become free. Letting the request through allows the deadlock to be detected from
-        the server's response. `holders` contains this client's leases on the lock.
+        Every slot may be taken by an acquisition that is waiting for this task to release the lock.
+        If this task then waited for a slot, it would hang forever. Instead, it sends its request,
+        so that the client can detect the deadlock from the server's response.
+
+        `holders` contains this client's leases on the lock.
         """
 
-        # A shared lock can have thousands of holders, so searching them for each waiter would be
-        # slow. Collect the waiters that arrive in this iteration of the event loop, and search
-        # once.
+        # A shared lock can have thousands of holders, so scanning `holders` once per waiter would
+        # be slow. Instead, collect the waiters that arrive in this iteration of the event loop, and
+        # check them all in a single scan.
         if self._new_waiters is None:
             self._new_waiters = {}
             waiter.future.get_loop().call_soon(self._admit_holders, self._new_waiters, holders)

@@ -18,9 +18,10 @@ MAX_WAITER_TTL_S: Final = 6.0
 _DRIFT_FACTOR: Final = 0.01
 _DRIFT_MARGIN_S: Final = 0.002
 
-# The watchdog rounds the time of each extension down to a tick of 5 ms, so that leases that are due
-# in the same tick share one timer and one request. Delays longer than `_LONG_DELAY_S` are rounded
-# more coarsely, so that leases with the same TTL never need more than about 2000 timers.
+# The watchdog rounds the time of each extension down to a multiple of 5 ms (one tick). Leases that
+# are due in the same tick can then share one timer and one request. If an extension is more than
+# `_LONG_DELAY_S` away, its time is rounded down to a multiple of several ticks. This limits the
+# number of timers to about 2000 for any number of leases with the same TTL.
 TIMER_TICK_S: Final = 0.005
 _LONG_DELAY_S: Final = 0.2
 _LONG_DELAY_TICK_MULTIPLE: Final = 4
@@ -51,8 +52,9 @@ def compute_deadline(sent_at: float, ttl_ms: int) -> float:
     small margin is also subtracted, because the two clocks may run at different rates and Redis
     measures time in whole milliseconds.
 
-    `ttl_ms` must be the requested TTL, not the TTL that the server reports. The reported TTL can be
-    too long if the server's clock was set back, and it shrinks again when that clock is corrected.
+    `ttl_ms` must be the requested TTL, not the TTL that the server reports. If the server's clock
+    is set back, the server reports a longer TTL, but that extra time is lost as soon as the clock is
+    corrected.
     """
     ttl_s = ttl_ms / 1000
     return sent_at + ttl_s - ttl_s * _DRIFT_FACTOR - _DRIFT_MARGIN_S
@@ -105,8 +107,8 @@ def apply_jitter(delay_s: float, random_value: float) -> float:
 def compute_due_tick(now_s: float, delay_s: float) -> int:
     """Return the time `now_s + delay_s`, rounded down to a whole number of timer ticks.
 
-    Leases that are due in the same tick can be extended in one request. Ticks are short, because
-    extending too many leases at once would block the event loop.
+    Leases that are due for extension in the same tick can share one request. Ticks are kept short
+    so that few leases fall in each one. Extending too many at once would block the event loop.
     """
     tick = int((now_s + delay_s) / TIMER_TICK_S)
     if delay_s <= _LONG_DELAY_S:

@@ -2,7 +2,8 @@
 
 A lease ends when it expires, the server refuses to extend it, the user releases it, or the client
 closes. Whichever happens first decides whether the final state is "lost" or "released". There is
-one exception: if a release finds that the lease was already gone, the state can change to "lost".
+one exception: "released" can change to "lost" if the server replies that the lease was already
+gone.
 
 `ClientRuntime` keeps a controller until there is nothing left to remove from the server. The user's
 `Lease` refers to the controller, and the controller refers to a `LeaseScope` for each open `async
@@ -90,7 +91,10 @@ class RuntimeForController(Protocol):
     loop: asyncio.AbstractEventLoop
 
     def stop_extending(self, controller: LeaseController) -> asyncio.Task[None] | None:
-        """Stop extending a lease. If that cancels the watchdog task, return the task."""
+        """Stop extending a lease.
+
+        If the watchdog has no other leases to extend, cancel its task and return that task.
+        """
 
     def unregister(self, controller: LeaseController) -> None:
         """Stop tracking a lease that needs no further cleanup."""
@@ -121,7 +125,7 @@ class LeaseController:
     _scopes_exited: asyncio.Event | None = None
     _ended: asyncio.Event | None = None
     _ticket_expires_at = 0.0  # When the ticket from `hand_over` expires, if there is one.
-    # After the release, nobody can acquire the lock until this time.
+    # If the lease is released before this time, the lock stays unavailable until then.
     _cooldown_until: float | None = None
     _unstored_result: OnceResult | None = None
     _stall_guard: GuardForController | None = None
@@ -182,7 +186,7 @@ class LeaseController:
 
     @property
     def state(self) -> LeaseState:
-        """The current state. Returns "lost" once the deadline passes, even before `mark_lost`."""
+        """The current state. An expired lease is "lost" even if `mark_lost` has not run yet."""
         machine = self._machine
         return "lost" if machine.is_active and machine.remaining <= 0 else machine.state
 
@@ -320,8 +324,8 @@ class LeaseController:
         self.check()
         backend = self._context.backend
         assert isinstance(backend, SupportsDowngrade)  # Checked by LockClient.writer().
-        # Set this before sending the request, because the server may apply the downgrade even if
-        # its response is lost.
+        # The server may apply the downgrade even if its response is lost. Treat the lease as a read
+        # lock from now on, without waiting for the response.
         self.acquisition.is_downgraded = True
         with translate_errors(f"Failed to downgrade the lease on {self.name!r}", name=self.name):
             not_owned = await backend.downgrade(
@@ -342,9 +346,9 @@ class LeaseController:
         """Implement `Lease.guard`."""
         backend = self.get_guard_backend()
         self.check_event_loop()
-        # A lost lease normally cancels the task that holds it. Skip that if the holder is the
-        # current task: it gets an exception from this method, and a cancellation would interrupt
-        # its rollback.
+        # When a lease is lost, the task that holds it is normally cancelled. If that task is the
+        # caller, this method raises an exception instead, because a cancellation would interrupt
+        # the rollback of the caller's transaction.
         cancel_scopes = self.owner is not get_current_owner()
         if self.expire_if_overdue(cancel_scopes=cancel_scopes):
             failure = f"Failed to set up a transaction guard for lock {self.name!r}"
@@ -420,12 +424,14 @@ class LeaseController:
             return False
         self.check_event_loop()
         if self._stall_guard is not None:
-            # While the event loop was blocked, the `StallGuard` may have found that the server no
-            # longer has the lease. Record that loss before releasing.
+            # While the event loop was blocked, the `StallGuard` thread may have found that the
+            # server no longer has the lease. The thread only sets the lease's deadline to the
+            # current time, so check the deadline and mark the lease as lost before releasing.
             self.expire_if_overdue(cancel_scopes=False)
         try:
             return (await self._release()).removed
-        # The error message is built only on failure, to keep successful releases fast.
+        # Call `translate_errors` only after a failure, so that a successful release does not spend
+        # time formatting the error message.
         except TransientError:
             message = f"Failed to release lock {self.name!r}, which may stay held until it expires"
             with translate_errors(message, name=self.name):
@@ -501,8 +507,8 @@ class LeaseController:
             self.expire_if_overdue(cancel_scopes=False)
             self.background.start(self._release(), "releasing", self.name)
 
-        # A lease inherited through a fork is marked as finished, so this check also keeps a child
-        # process from using its parent's event loop.
+        # A forked child process must not schedule a release on its parent's event loop. The child
+        # marks every lease that it inherits as finished, so it always returns here for those.
         if self.is_finished:
             return
         if self.loop.is_running():
@@ -525,14 +531,18 @@ class LeaseController:
             self.loop.call_soon_threadsafe(expire)
 
     def abandon(self) -> None:
-        """Leave the lease to expire, because no more requests can be sent."""
+        """Mark the lease as lost, and leave it to expire on the server.
+
+        This is called when the lease can no longer be released, because its client is closing or
+        its event loop has stopped.
+        """
         self.is_finished = True
         self.mark_lost(LostReason.CLOSED, cancel_scopes=False)
         self._context.stop_extending(self)
         self._context.unregister(self)
 
     def abandon_without_loop(self) -> None:
-        """End the lease locally without touching tasks, timers or futures of its event loop."""
+        """Mark the lease as lost when its event loop cannot be used, for example after a fork."""
         self.is_finished = True
         self._machine.mark_lost(LostReason.CLOSED)
 

@@ -50,7 +50,8 @@ class Credentials:
         """Return the user name and the password. The caller must apply a timeout.
 
         Raises:
-            TransientError: The function raised an exception or returned an invalid value.
+            TransientError: The user's password function raised an exception or returned an invalid
+                value.
         """
         try:
             # A synchronous function runs in a thread. Such a function often makes a network
@@ -74,11 +75,11 @@ class Credentials:
         )
 
     async def _call_in_thread(self) -> Any:
-        """Call the function in the default thread pool, using at most `_MAX_THREADS` threads.
+        """Call the password function in the default thread pool.
 
-        A call cannot be stopped when its connection attempt times out. Without the limit, a
-        function that hangs would occupy one more thread on each retry. The pool would fill up,
-        which would block the application's DNS lookups.
+        If the function hangs, it keeps its thread even after the connection attempt times out, and
+        each retry takes another thread. This could fill the pool, which asyncio also needs for DNS
+        lookups. At most `_MAX_THREADS` calls are therefore allowed to run at a time.
         """
         loop = asyncio.get_running_loop()
         while True:
@@ -89,7 +90,8 @@ class Credentials:
                 break
             await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
         call = loop.run_in_executor(None, contextvars.copy_context().run, self._function)
-        # The caller may stop waiting. Retrieve the exception so that asyncio does not log it.
+        # If the function fails after the caller has stopped waiting, asyncio would log "exception
+        # was never retrieved". Retrieve the exception in a callback to prevent that.
         call.add_done_callback(lambda _: call.cancelled() or call.exception())
         self._thread_calls = [*calls, call]
         await asyncio.wait((call,))
@@ -105,7 +107,8 @@ def _get_provider_method(provider: object) -> Callable[[], Any]:
             f"for a function); got {type(provider).__qualname__}"
         )
     # Use `get_credentials_async` only if the provider overrides it. The default implementation logs
-    # a warning and calls the blocking `get_credentials`. In redis-py 5.2, it does not exist.
+    # a warning and calls the blocking `get_credentials`. In redis-py 5.2, the base class has no
+    # `get_credentials_async` method.
     inherited = getattr(CredentialProvider, "get_credentials_async", None)
     is_async = getattr(type(provider), "get_credentials_async", None) is not inherited
     return provider.get_credentials_async if is_async else provider.get_credentials

@@ -55,8 +55,8 @@ class LockError(Exception):
     """Base class of the errors from lock operations.
 
     Every error can be created from a message alone, as in `LockTimeout("busy")`. Its attributes
-    then have placeholder values, such as None, 0 or an empty string. Task queues that store errors
-    as JSON restore them in this way. Pickling preserves the attributes.
+    then have placeholder values, such as None, 0 or an empty string. This happens when a task queue
+    stores an error as JSON and later recreates it. Pickling preserves the attributes.
 
     Attributes:
         name: The name of the lock.

@@ -148,7 +148,7 @@ OBSERVER_METHODS: Final = tuple(name for name in vars(Observer) if not name.star
 
 
 def validate_observers(value: object) -> tuple[Observer, ...]:
-    """Convert the `observer` argument to a tuple of observers whose methods are all synchronous."""
+    """Convert the `observer` argument to a tuple. Raise TypeError if an observer is invalid."""
     if value is None:
         return ()
     is_sequence = isinstance(value, Sequence) and not isinstance(value, str | bytes)

@@ -188,8 +188,9 @@ class Lease:
             ServerUnreachable, NotAllowedError: The request on the `LockClient`'s own connection
                 failed.
             UnsupportedFeatureError: The backend is not PostgreSQL.
-            RuntimeError: No transaction is open, the transaction cannot see the lease, or the
-                lease was released or belongs to a different event loop.
+            RuntimeError: No transaction is open, the lease was released or belongs to a different
+                event loop, or the transaction cannot see the lease (for example, because
+                `connection` is to a different database).
             TypeError: The type of `connection` is not supported.
             Exception: Errors from the database driver propagate unchanged.
         """
@@ -314,8 +315,8 @@ class Lease:
             # The interpreter is exiting and has stopped the daemon thread that ran the event loop.
             # Scheduling a callback could fail at this point, so leave the lease to expire.
             return
-        # Read the state first. If the event loop runs in another thread, it can mark the lease as
-        # lost as soon as `on_garbage_collected` has been called.
+        # Read `is_held` before calling `on_garbage_collected`. After that call, an event loop in
+        # another thread can mark the lease as lost at any moment.
         was_held = controller.is_held
         controller.on_garbage_collected()
         # Do not warn if the lease is in an `async with` block. The block's coroutine is being

@@ -139,11 +139,12 @@ class Lock:
 
         Use `lease = await lock.acquire()` or `async with lock.acquire() as lease`.
 
-        Acquiring a free lock takes one round trip. The first time a client uses a Redis primary, it
-        also checks that it has the required permissions. While waiting, the client polls about
-        every `ttl / 3` seconds, but the interval is kept between 0.33 s and 2 s. The client may
-        poll more often if the lock has a `retry` backoff. With Redlock, each attempt makes two
-        round trips to every node, or one if `fencing=False`.
+        Acquiring a free lock takes one round trip. With Redlock, each attempt makes two round trips
+        to every node, or one if `fencing=False`. The first time a client uses a Redis primary, the
+        client also checks its own permissions on that server.
+
+        While waiting, the client polls about every `ttl / 3` seconds, but the interval is kept
+        between 0.33 s and 2 s. The client may poll more often if the lock has a `retry` backoff.
 
         If the call is cancelled, it leaves the queue and releases the lock if it was just granted.
         The cancellation is delayed by at most 1 s for that cleanup.
@@ -268,15 +269,15 @@ class Lock:
         )
 
     async def _acquire_when_awaited(self, wait_timeout: float | None) -> Lease:
-        # This wrapper delays binding the client to an event loop until the caller awaits the
-        # result.
+        # Calling `_acquire` immediately binds the client to the running event loop. There may be no
+        # running loop yet, as in `asyncio.run(lock.acquire())`, so delay the call until the await.
         return await self._acquire(wait_timeout)
 
     async def _break_lease(self, current_value: str) -> bool:
         parsed = tokens.parse_lock_value(current_value)
-        # A lock that is in cooldown after its release has a placeholder owner token, which is the
-        # same for all of a client's cooldowns. For such a lock, compare the whole value rather than
-        # the token, so that a delayed request cannot delete a later cooldown.
+        # The owner token normally identifies the lease to remove. However, all the cooldowns that a
+        # client starts have the same placeholder token, so a delayed request could remove a later
+        # cooldown by mistake. Identify a cooldown by the lock's whole value instead.
         token = (
             parsed.owner_token
             if parsed and not tokens.is_cooldown(current_value)
@@ -289,8 +290,8 @@ class Lock:
             timeout=self._options.request_timeout,
         )
         released = await self._translate_errors(request)
-        # If the request was retried, the first attempt may have removed the lease even though its
-        # response was lost. The lease existed a moment ago, so count that as a success.
+        # If the first attempt removed the lease but its response was lost, the retry finds nothing
+        # to remove. The caller has just seen the lease, so treat a retried request as a success.
         return released.removed or released.was_retried
 
     async def _discard_result(self, result: ResultRecord) -> None:
@@ -303,7 +304,7 @@ class Lock:
     async def _discard_result_cached_by(
         self, holders: Sequence[HolderRecord]
     ) -> ResultRecord | None:
-        """If one of `holders` has just cached a `once` result, discard the result and return it.
+        """Delete the `once` result that one of `holders` cached, if any, and return its record.
 
         `break_lock` first inspects the lock and then removes its holders. A `once` call can finish
         between those two steps, and its result would otherwise stay cached.
@@ -387,9 +388,9 @@ def pop_entry_for_exiting_block(
     """
     if len(entries) == 1:
         return entries.pop()
-    # The garbage collector may be the one exiting this block, on behalf of an abandoned task. In
-    # that case, `current_task()` is unrelated to the block. Look for an entry whose task is None
-    # instead, because weak references to the abandoned task have already been cleared.
+    # If a task is garbage collected while it is inside the block, the block exits while unrelated
+    # code is running, so the current task is not its owner. Each entry has a weak reference to its
+    # owner, and that reference has been cleared by then. In that case, look for an owner of None.
     owner = get_current_owner() if can_await_during_exit(error) else None
     for index in range(len(entries) - 1, -1, -1):
         if get_owner(entries[index]) is owner:

@@ -128,9 +128,9 @@ class ResolvedOptions(NamedTuple):
     max_hold: float | None
     request_timeout: float
     hold_at_least: float | None = None
-    # True for the locks of `LockClient.run` and `LockClient.partition`. Long waits are normal for
-    # these locks, so their waiters log no warning about them and keep waiting during server
-    # outages.
+    # True for the locks of `LockClient.run` and `LockClient.partition`. It is normal to wait a long
+    # time for these locks, so a waiter does not log the long-wait warning. It also keeps waiting
+    # during a server outage.
     is_standby: bool = False
 
 

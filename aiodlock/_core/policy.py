@@ -4,8 +4,8 @@ To add a lock type that needs no server support, such as the reentrant lock, sub
 and add a method or option to `LockClient`.
 
 A type that the server must enforce, such as the semaphore, also needs its own suffix for owner
-tokens. Update `tokens.py` and the server-side scripts to parse that suffix, and give the type a
-name in the events and the CLI.
+tokens, so that the server can recognize it. Update `tokens.py` and the server-side scripts to parse
+that suffix. Also add a name for the type, to be shown in observer events and CLI output.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from .tasks import describe_current_owner, get_current_owner
 
 
 class LockPolicy:
-    """The behavior of an exclusive, non-reentrant lock. Other lock types override it."""
+    """Base class for the behavior of a lock type. The default is exclusive and non-reentrant."""
 
     token_suffix = ""
     """Appended to the owner token to request a read lock, write lock or semaphore permit."""
@@ -32,7 +32,7 @@ class LockPolicy:
         return self.token_suffix != ""
 
     def create_acquisition(self, name: str, holder: str, number: int) -> Acquisition:
-        """Create an acquisition for `holder`. `number` makes its owner token unique."""
+        """Create an acquisition, with an owner token built from `holder` and a unique `number`."""
         token = tokens.format_owner_token(holder, number, self.token_suffix)
         return Acquisition(name, token, self.token_suffix != "")
 

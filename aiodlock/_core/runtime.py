@@ -62,16 +62,16 @@ class ClientRuntime:
         self._controllers: dict[str, dict[LeaseController, None]] = {}  # Values are ordered sets.
         self._limits = backend.acquire_limits
         self._pacer = StartPacer()
-        # One limiter per lock name. A limiter is removed when the lock's last acquisition has
-        # ended.
+        # One limiter per lock name. A limiter is removed when no task is trying to acquire that
+        # lock any more.
         self._waiter_limiters: dict[str, WaiterLimiter] = {}
-        # The limiters for acquire requests, keyed by `Backend.get_shard`.
+        # One limiter per server, which limits the number of acquire requests in flight. The keys
+        # are the values that `Backend.get_shard` returns.
         self.request_limiters: dict[str, Limiter] = defaultdict(
             functools.partial(Limiter, self._limits.requests)
         )
-        # A failed acquisition is aborted by removing its state from the server. `_abort_count` is
-        # the number of aborts that are running, and `_pending_aborts` holds those that have to
-        # wait.
+        # An abort removes a failed acquisition's state from the server. `_abort_count` is the
+        # number of running aborts. If too many are running, new ones wait in `_pending_aborts`.
         self._abort_count = 0
         self._pending_aborts: deque[tuple[Acquisition, ResolvedOptions]] = deque()
         self._acquire_loops: set[AcquireLoop] = set()  # One per acquisition in progress.
@@ -120,9 +120,9 @@ class ClientRuntime:
             await self._clean_up_failed_acquire(acquire_loop, options, error)
             if isinstance(error, asyncio.CancelledError) and not acquire_loop.acquisition.was_sent:
                 # The traceback keeps the acquisition's frames and objects alive. If thousands of
-                # waiters are cancelled at once, scanning those objects makes the garbage collector
-                # block the event loop. Therefore, clear the traceback here. It will still show the
-                # callers' frames, which are added as the exception propagates.
+                # waiters are cancelled at once, the garbage collector blocks the event loop while
+                # it scans all those objects. Clear the traceback so that they can be freed. Python
+                # still adds the callers' frames as the exception propagates.
                 error.__traceback__ = None
             raise
         finally:
@@ -172,8 +172,8 @@ class ClientRuntime:
         """Remove any queue entry or lease that a failed acquisition left on the server.
 
         The cleanup normally runs in the background. This method waits for it if the caller was
-        cancelled. It also waits after a self-deadlock error, because the leftover queue entry would
-        block the caller's next attempt.
+        cancelled. It also waits if the acquisition failed because the caller already holds the
+        lock. In that case, the leftover queue entry would block the caller's next attempt.
 
         If many acquisitions fail at once, their cleanup requests could delay extensions. Therefore,
         only `waiters_per_lock` cleanups run at a time, and the rest are queued. This method does
@@ -215,8 +215,8 @@ class ClientRuntime:
         return task
 
     async def _abort_acquisition(self, acquisition: Acquisition, options: ResolvedOptions) -> None:
-        # Notifications are no longer needed. If the server has just reserved the lock for this
-        # waiter, the release below cancels that reservation too.
+        # Stop listening for this waiter's notifications. If the server has just handed the lock off
+        # to this waiter, missing that notification is harmless: the release below frees the lock.
         self.backend.remove_waiter(acquisition.token)
         try:
             await self.backend.release(acquisition, timeout=options.request_timeout)
@@ -230,7 +230,10 @@ class ClientRuntime:
             raise
 
     def stop_extending(self, controller: LeaseController) -> asyncio.Task[None] | None:
-        """Stop extending a lease. If that cancels the watchdog task, return the task."""
+        """Stop extending a lease.
+
+        If the watchdog has no other leases to extend, cancel its task and return that task.
+        """
         if self.stall_guard is not None:
             controller.leave_stall_guard()
         return self._watchdog.unwatch(controller)

@@ -58,9 +58,9 @@ class LeaseScope:
         task = asyncio.current_task()
         assert task is not None
         # Use a weak reference, so that a long-lived lock does not keep an abandoned task alive.
-        # `pop_entry_for_exiting_block` relies on this reference being cleared before the garbage
-        # collector closes the task's coroutine. Python 3.15 and later do that only for weak
-        # references that have a callback, so pass a callback that does nothing.
+        # When the garbage collector closes such a task's coroutine, `pop_entry_for_exiting_block`
+        # expects this reference to return None already. Python 3.15 and later clear a weak
+        # reference that early only if it has a callback, so pass a callback that does nothing.
         self._task = weakref.ref(task, lambda _: None)
         caller = blocking_caller.get()
         self._owner: Callable[[], object] = self._task if caller is None else weakref.ref(caller)
@@ -82,8 +82,8 @@ class LeaseScope:
     def cancel(self) -> None:
         """Cancel the task that runs the block, unless it was already cancelled for a lost lease.
 
-        Does nothing if the task has finished. Also does nothing if it is the current task, which
-        has already detected the loss.
+        Does nothing if the task has finished. Also does nothing if called from the task itself,
+        because in that case the task has already detected that the lease is lost.
         """
         task = self.task
         if (
@@ -108,7 +108,10 @@ class LeaseScope:
         *,
         is_outermost: bool = True,
     ) -> None:
-        """Exit the block and release its leases. May raise a different exception than `error`.
+        """Exit the block and release its leases.
+
+        If the block was cancelled because a lease was lost, raise `LeaseLostError` in place of the
+        cancellation. Also raise it if the block finished normally but a lease was lost.
 
         Args:
             controllers: The leases that the block holds.
@@ -178,11 +181,12 @@ class LeaseScope:
         return is_cancelled_error and not cancelled_externally
 
     def redeliver_cancel(self, cancelled: asyncio.CancelledError) -> None:
-        """Postpone a cancellation until the next await, so the block's exception can propagate.
+        """Postpone a cancellation that was caught while exiting the `async with` block.
 
-        The task is cancelled again in the next iteration of the event loop, without changing its
-        cancellation count. The delay gives the code that requested the cancellation, such as
-        `asyncio.timeout`, a chance to withdraw it.
+        If the block raised an exception, re-raising `cancelled` would replace that exception.
+        Instead, this method cancels the task again in the next iteration of the event loop, without
+        changing `Task.cancelling()`. The task is not cancelled if the cancellation has been
+        withdrawn by then, for example because an enclosing `asyncio.timeout` has exited.
 
         Does nothing inside a cancelled AnyIO scope, because AnyIO keeps cancelling the task anyway.
         """
@@ -237,7 +241,7 @@ def _report_losses_and_failed_releases(
     Otherwise, log the failed releases and raise `LeaseLostError` if any lease was lost.
     """
     if len(controllers) == 1 and failures[0] is None and controllers[0].lost_reason is None:
-        return  # Most blocks hold a single lease, and have nothing to report.
+        return  # Fast path for the common case: one lease, released normally.
     for controller, failure in zip(controllers, failures, strict=True):
         if error is not None:
             controller.add_loss_note(error)

@@ -9,12 +9,13 @@ The two threads share only the following state, which a mutex protects:
 - The guard's set of leases, its probe, and whether it was stopped.
 - Each lease's deadline, and the reason to report when that deadline passes.
 
-A signal handler or a finalizer can run in a thread that holds the mutex, and can wait there for
-another thread. To prevent a deadlock, the guard never blocks the background loop for long to get
-the mutex, and checking a valid lease does not need the mutex.
-
 Everything else about a lease belongs to the client's event loop. In particular, the guard never
 marks a lease as lost and never calls an observer. It only moves the deadline.
+
+A signal handler or a finalizer can interrupt a thread that holds the mutex, and then wait for
+another thread, for example by calling the blocking client. If that other thread were blocked on the
+mutex, the two would deadlock. The guard therefore lets the background loop run other tasks while it
+waits for the mutex. For the same reason, checking an unexpired lease does not take the mutex.
 
 The guard and the client use different connections, so an extension from the guard can reach the
 server after the client has released the lease or handed it over. That is harmless. The server
@@ -57,7 +58,8 @@ _MAX_STACK_FRAMES: Final = 30
 _MUTEX_WAIT_S: Final = 0.01
 
 # The mutex is reentrant, because the garbage collector can run `Lease.__del__` in a thread that
-# already holds it. It comes from `_thread`, because gevent replaces `threading.RLock`.
+# already holds it. It comes from `_thread`, because gevent replaces `threading.RLock` with a lock
+# for greenlets, and this mutex must synchronize OS threads.
 _mutex = _thread.RLock()
 
 
@@ -70,7 +72,10 @@ def _locked() -> contextlib.AbstractContextManager[object]:
 
 @contextlib.asynccontextmanager
 async def _locked_async() -> AsyncIterator[None]:
-    """Hold the mutex. Let the background loop run while waiting for it. The body must not await."""
+    """Hold the mutex for the duration of an `async with` block. The block must not await.
+
+    While another thread holds the mutex, this function periodically yields to the event loop.
+    """
     while not _mutex.acquire(timeout=_MUTEX_WAIT_S):  # noqa: ASYNC110 - a thread holds the mutex
         await asyncio.sleep(_MUTEX_WAIT_S)
     try:
@@ -98,8 +103,8 @@ class SharedStateMachine(LeaseStateMachine):
     the other.
     """
 
-    # The reason to report when the deadline passes. Set when the `StallGuard` stops extending the
-    # lease, because the lease is gone from the server or has reached `max_hold`.
+    # Why the `StallGuard` stopped extending the lease: either the lease is gone from the server, or
+    # it has reached `max_hold`. Once the deadline passes, the lease is lost with this reason.
     _expiry_reason: LostReason | None = None
 
     def _advance(self, deadline: float) -> None:
@@ -109,8 +114,9 @@ class SharedStateMachine(LeaseStateMachine):
 
     @property
     def remaining(self) -> float:
-        # This is double-checked locking. Reading one attribute is atomic, also without the GIL. If
-        # the deadline seems to have passed, another thread may be just about to move it.
+        # Reading one attribute is atomic, even without the GIL, so the first check needs no mutex.
+        # If the deadline seems to have passed, another thread may be in the middle of extending it,
+        # so check again under the mutex.
         if (remaining := self.deadline - clock.now()) > 0:
             return remaining
         with _locked():
@@ -150,7 +156,8 @@ class SharedStateMachine(LeaseStateMachine):
 class _LeaseCopy:
     """A copy of a lease, which the `StallGuard` passes to its own backend for one extension.
 
-    The original cannot be used, because its backend state belongs to the client's thread.
+    The guard runs in a separate thread. It cannot pass the original lease, which holds backend
+    state that only the client's thread may use.
     """
 
     def __init__(
@@ -177,7 +184,8 @@ class StallGuard:
 
     Args:
         runtime: The `ClientRuntime`. The guard keeps only a weak reference to it.
-        factory: A factory for the guard's exclusive use. The guard closes it.
+        factory: Creates the guard's backend. Do not share this factory, because the guard
+            closes it.
         max_stall: How long to keep extending the leases after the event loop blocks, in seconds.
     """
 
@@ -233,7 +241,7 @@ class StallGuard:
             self._leases.pop(controller, None)
 
     def stop(self) -> None:
-        """Stop guarding all leases, without touching either event loop. Thread-safe."""
+        """Stop guarding all leases. Thread-safe, and does not need a running event loop."""
         with _locked():
             self._is_stopped = True
             leases, self._leases = self._leases, {}
@@ -281,7 +289,8 @@ class StallGuard:
     async def _discard_all(self) -> None:
         async with _locked_async():
             leases, self._leases = self._leases, {}
-        leases.clear()  # This can run finalizers, so do it without the mutex.
+        # Dropping the leases can run finalizers, so do it after releasing the mutex.
+        leases.clear()
 
     async def _is_needed(self) -> bool:
         async with _locked_async():
@@ -291,14 +300,15 @@ class StallGuard:
     async def _probe(self) -> float | None:
         """Check whether the client's event loop is blocked, by scheduling a callback on it.
 
-        Returns the time at which the stall began, or None if no extensions are needed. That is the
-        case if there are no leases, or if the loop is responsive, is stopped, or has been blocked
-        for longer than `max_stall`.
+        If the loop is blocked, return the time at which the stall began. Return None if the loop is
+        responsive or stopped, if the stall has lasted longer than `max_stall`, or if there are no
+        leases to extend.
         """
         async with _locked_async():
             if not self._leases:
-                # There are no leases to protect, so do not wake the client's loop. Treat it as
-                # responsive, because it has to run in order to acquire a new lease.
+                # There are no leases to protect, so do not wake the client's loop. A blocked loop
+                # cannot acquire a lease, so any stall that affects a new lease must begin after
+                # this moment. It is therefore safe to record the loop as responsive now.
                 self._responsive_at = clock.now()
                 return None
             is_unanswered, self._is_probing = self._is_probing, True
@@ -307,8 +317,8 @@ class StallGuard:
             with contextlib.suppress(RuntimeError):  # The loop has just been closed.
                 self._loop.call_soon_threadsafe(self._answer_probe)
             return None
-        # The probe also goes unanswered if the loop has been stopped. Its tasks may never resume,
-        # so let their leases expire.
+        # The previous callback has not run, so the loop is either blocked or stopped. The tasks of
+        # a stopped loop may never resume, so let their leases expire.
         if not self._loop.is_running():
             return None
         return stalled_at if clock.now() < stalled_at + self._max_stall else None
@@ -337,10 +347,11 @@ class StallGuard:
     def _start_batch(self, backend: Backend, batch: list[_LeaseCopy], stalled_at: float) -> None:
         now = clock.now()
         remaining = min(lease.deadline for lease in batch) - now
-        # A request can be slow, because it may have to connect first and competes for the GIL with
-        # the blocking code. It may therefore use all of the remaining time. In case it was lost, a
-        # retry runs alongside it after half of that time. The retry has a shorter timeout, so that
-        # one lease without a response does not hold back the responses for the rest of its batch.
+        # The first request can be slow, because this thread may have to connect and must compete
+        # with the blocking code for the GIL. Its timeout is therefore all the time that is left
+        # until the first lease expires. If there is no response after half of that time, a retry is
+        # sent in parallel. The retry has a shorter timeout, because a batch returns no results
+        # until every lease in it has received a response or timed out.
         is_retry = any(lease.controller in self._retry_at for lease in batch)
         self._retry_at.update((lease.controller, now + remaining / 2) for lease in batch)
         task = asyncio.create_task(
@@ -406,7 +417,8 @@ class StallGuard:
 
 def _capture_stack(thread_id: int) -> list[tuple[FrameType, int]]:
     """Return the innermost frames of another thread with their line numbers, most recent last."""
-    # Without the GIL, reading the frames of a running thread can crash the interpreter.
+    # On free-threaded Python (no GIL), reading the frames of a running thread can crash the
+    # interpreter, so return no frames there.
     has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
     frame = sys._current_frames().get(thread_id) if has_gil else None  # noqa: SLF001 - documented
     return [] if frame is None else list(traceback.walk_stack(frame))[:_MAX_STACK_FRAMES][::-1]

@@ -32,8 +32,8 @@ class LeaseStateMachine:
     tracker: AcquisitionTracker | None = None
     """The tracker that emits events, or None if events are disabled.
 
-    This class reports every state change to the tracker except `released`, which `LeaseController`
-    reports after the release request.
+    The state machine notifies the tracker of each state change, except the change to `released`.
+    `LeaseController` reports that change after the release request.
     """
     state: LeaseState = "held"
     reason: LostReason | None = None
@@ -63,7 +63,7 @@ class LeaseStateMachine:
         return self.make_request(ttl)
 
     def make_request(self, ttl: float) -> ExtendRequest:
-        """Return `ttl` capped at the `max_hold` limit. Thread-safe."""
+        """Return a request to renew the lease for `ttl`, but not past `max_hold`. Thread-safe."""
         max_ttl = self._max_hold_deadline - clock.now()
         if ttl <= max_ttl:
             return ExtendRequest(clock.to_milliseconds(ttl), is_last=False)
@@ -84,7 +84,7 @@ class LeaseStateMachine:
         self.deadline = deadline
 
     def shorten(self, seconds: float) -> None:
-        """Move the deadline backward. Used only to simulate an outage."""
+        """Make the lease expire `seconds` earlier. Used only to simulate an outage."""
         self.deadline -= seconds
 
     def mark_at_risk(self) -> None:
@@ -115,8 +115,8 @@ class LeaseStateMachine:
     def on_release_rejected(self, current_value: str | None) -> None:
         """Change the state from "released" to "lost" if the server no longer had the lease.
 
-        Does nothing if the deadline has passed. In that case, the lease may have been valid for the
-        whole `async with` block, and expired only while the release request was on its way.
+        If the lease's deadline has passed, the state stays "released". The lease may have been
+        valid for the whole `async with` block, and expired while the release request was in flight.
         """
         if self.state == "released" and self.remaining > 0:
             self.state, self.reason = "lost", self.classify_loss(current_value)

@@ -15,9 +15,9 @@ cases use the same format:
     Cooldown           The number is 0.
     Tick record        A cooldown whose label is a cron tick in UTC, as in "tick-20300101T030000Z".
     Partition member   The number is the secret plus 5 * 10**19, and the suffix is "r".
-    Awaiting adoption  The fencing token has a leading zero.
-    Adopted lease      The number has 20 digits: the last 10 digits of the ticket's fencing token,
-                       then 10 random ones.
+    Handed-over lease  Until another process adopts the lease, its fencing token has a leading zero.
+    Adopted lease      The number has 20 digits: the last 10 digits of the fencing token in the
+                       hand-over ticket, then 10 random digits.
 
 Other Python modules must build and parse these strings through this module. The Lua scripts and SQL
 functions also depend on the format, and other versions of aiodlock must be able to read it during a
@@ -101,7 +101,7 @@ def shorten_holder(holder: str, id_length: int) -> str:
 
 
 def format_owner_token(holder: str, number: int, suffix: str = "") -> str:
-    """Return the owner token for an acquisition. `number` is its random secret."""
+    """Return an owner token. `number` is the random secret that identifies the acquisition."""
     return f"{holder}:{number}{suffix}"
 
 
@@ -111,7 +111,10 @@ def format_semaphore_suffix(permits: int) -> str:
 
 
 def to_partition_token_number(number: int) -> int:
-    """Offset an owner token's `number` to mark it as part of a `LockClient.partition` group."""
+    """Add an offset to the secret `number` in an owner token.
+
+    The offset marks the token's holder as a member of a `LockClient.partition` group.
+    """
     return _MEMBER_NUMBER_OFFSET + number
 
 
@@ -148,7 +151,7 @@ def format_tick_holder(holder: str, tick: int) -> str:
 
 
 def parse_tick(value: str) -> int | None:
-    """Return the time of the cron run that a stored value records, or None for other values."""
+    """Return the POSIX timestamp of the cron run recorded in `value`, or None if there is none."""
     match = _TICK_HOLDER_PATTERN.match(value)
     try:
         return int(datetime.fromisoformat(match[1]).timestamp()) if match else None
@@ -180,7 +183,7 @@ def parse_owner_token(value: str) -> str:
 
 
 def parse_fencing_token(value: str) -> int:
-    """Return the fencing token of a value that is known to be well-formed."""
+    """Return the fencing token part of a stored lock value. The value must be well-formed."""
     return int(value.rpartition("/")[2])
 
 
@@ -217,8 +220,9 @@ def make_default_label(hostname: str, pid: int) -> str:
 class HandOverTicket(NamedTuple):
     """The name and stored value of a lock that was handed over but not yet adopted.
 
-    The value contains a new owner token, because other clients may have seen the previous one. The
-    fencing token in the value has a leading zero, which distinguishes a ticket from a lease.
+    Anyone who knows the value can adopt the lock, so the value must be secret. It therefore has a
+    new owner token instead of the holder's, which other clients may have seen. The fencing token in
+    the value has a leading zero, which distinguishes a ticket from a lease.
     """
 
     name: str
@@ -264,7 +268,7 @@ class HandOverTicket(NamedTuple):
         return f"{holder}:{self._fencing_token_digits}{number % 10**10:010}"
 
     def is_adopted_by(self, current_value: str) -> bool:
-        """Return whether `current_value` belongs to a lease adopted from this ticket."""
+        """Return whether the lock's `current_value` shows that its holder adopted this ticket."""
         number = parse_owner_token(current_value).rpartition(":")[2]
         return number.startswith(self._fencing_token_digits)
 
@@ -274,9 +278,9 @@ class HandOverTicket(NamedTuple):
 
 
 def is_ticket(value: str) -> bool:
-    """Return whether a stored value is a ticket from `hand_over` that is not yet adopted."""
+    """Return whether `value` is a hand-over ticket, which a lock stores until it is adopted."""
     owner_token, _, fencing_token = value.rpartition("/")
-    # A lock in cooldown has a placeholder owner token that ends in ":0" and contains no secret.
-    # Reject such a token. Otherwise, anyone could forge a ticket for that lock.
+    # An owner token normally ends in a secret number, but a lock in cooldown has one that ends in
+    # ":0". Anyone could guess that token and forge a ticket from it, so reject it.
     is_secret = parse_lock_value(value) is not None and not owner_token.endswith(":0")
     return is_secret and fencing_token.startswith("0") and fencing_token != "0"

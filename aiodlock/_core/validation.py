@@ -23,7 +23,8 @@ _SECRET_PATTERN: Final = re.compile(r"://|:[^\s@]*@|password|pwd=", re.IGNORECAS
 def describe_value(value: object, max_length: int = 200) -> str:
     """Return the repr of an invalid argument for an error message, unless it may hold a secret.
 
-    A common mistake is to pass a URL, or an object whose repr includes one, as the wrong argument.
+    For example, a user may pass a server URL as the wrong argument, and the URL may contain a
+    password. In that case, return the value's type name and a note that the value is not shown.
     """
     text = repr(value)
     if _SECRET_PATTERN.search(text):
@@ -43,7 +44,7 @@ def validate_name(name: object) -> str:
 
 
 def validate_stable_name(name: object) -> str:
-    """Return `name` if it is a valid lock name that contains no memory address."""
+    """Validate and return a lock name, rejecting default reprs like `<Order object at 0x7f>`."""
     name = validate_name(name)
     if has_memory_address(name):
         raise ValueError(
@@ -153,7 +154,7 @@ def validate_reentrant(reentrant: object) -> bool:
 
 
 def validate_hold_at_least(hold_at_least: object, max_hold: float | None) -> float | None:
-    """Return `hold_at_least` in seconds if it does not exceed `max_hold`."""
+    """Convert `hold_at_least` to seconds. Raise ValueError if it exceeds `max_hold`."""
     if hold_at_least is None:
         return None
     maximum = clock.MAX_TTL_S if max_hold is None else max_hold

@@ -8,9 +8,9 @@ The watchdog task never waits for the server. It sends each batch of extensions 
 and separate timers detect leases that reach their deadlines. An unresponsive server therefore does
 not delay other extensions, or the report that a lease was lost.
 
-Always close the client before the program exits. `asyncio.run()` cancels the remaining tasks only
-once. If a lease is still held and needs extending while those tasks are cleaning up, the watchdog
-task starts too late to be cancelled. asyncio then logs "Task was destroyed but it is pending".
+Always close the client before the program exits. On exit, `asyncio.run()` cancels all existing
+tasks and waits for them to finish. If an extension becomes due during that wait, a new watchdog
+task starts and is never cancelled. asyncio then logs "Task was destroyed but it is pending".
 """
 
 from __future__ import annotations
@@ -82,7 +82,10 @@ class Watchdog:
             self._schedule_extension(controller)
 
     def unwatch(self, controller: LeaseController) -> asyncio.Task[None] | None:
-        """Stop watching a lease. If the watchdog task is now idle, cancel it and return it."""
+        """Stop watching a lease.
+
+        If no leases are left to extend, cancel the watchdog task and return the cancelled task.
+        """
         self._unscheduled.pop(controller, None)
         if controller.due_tick is not None:
             self._unschedule(controller)
@@ -133,9 +136,9 @@ class Watchdog:
                 # lease caused its whole batch to fail.
                 batches.append({controller: request})
                 continue
-            # A batch's timeout is based on the lease that expires first. Batch leases together only
-            # if their remaining times are within a factor of two, so that no lease gets a much
-            # shorter timeout than it would on its own.
+            # A batch's request timeout is based on the lease that expires first. Put leases in the
+            # same batch only if their remaining times are within a factor of two, so that no lease
+            # gets a much shorter timeout than it would on its own.
             key = request.ttl_ms, math.frexp(controller.remaining)[1]
             if key not in latest or len(latest[key]) >= self._backend.max_extend_batch:
                 latest[key] = {}
@@ -172,8 +175,8 @@ class Watchdog:
             replies = await self._backend.extend(
                 controllers, ttl_ms=batch[controllers[0]].ttl_ms, timeout=timeout
             )
-        # Backends return their errors, so an exception here is a bug. Report it, then treat it as a
-        # failed extension so that the leases are retried.
+        # `extend` returns errors instead of raising them, so an exception here is a bug. Report it,
+        # then treat it as a failed extension so that the watchdog tries again.
         except Exception as error:
             message = "Unexpected error while extending leases"
             self._loop.call_exception_handler({"message": message, "exception": error})
@@ -209,8 +212,8 @@ class Watchdog:
     def _wake(self) -> None:
         """If an extension is due, wake the watchdog task, starting it if necessary."""
         self._wakeup_tick = math.inf
-        # Leases may have expired while the event loop was blocked. Check for that here, because the
-        # watchdog task would not run until the next iteration of the event loop.
+        # Leases may have expired while the event loop was blocked. Mark them as lost now. The
+        # watchdog task could not do so until the next iteration of the event loop.
         if not self._expire_overdue_and_list_due():
             self._set_wakeup_timer()
         elif self._task is None or self._task.done() or self._task.cancelling():
@@ -288,7 +291,7 @@ class Watchdog:
     # Deadlines
 
     def _expire_overdue_and_list_due(self) -> list[LeaseController]:
-        """Return the leases that need extending now. Mark any that have expired as lost instead."""
+        """Mark expired leases as lost, and return the other leases that are due for extension."""
         now = self._current_tick()
         ticks = sorted(tick for tick in self._scheduled if tick <= now)
         # Iterate over a copy, because marking a lease as lost removes it from the schedule.

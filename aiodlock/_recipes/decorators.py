@@ -75,10 +75,9 @@ class NameTemplate:
                 converted = _FORMATTER.convert_field(value, conversion)
                 text = format(converted, (spec or "").format_map(bound.arguments))
                 name += self._sanitize_field(index, value, text)
-        # The name would differ between processes if a field is a set, or an object that is
-        # formatted with its memory address, such as "<Order object at 0x7f3a5c2e1d90>". Check the
-        # individual fields only if the name contains such an address or the "{" that starts a
-        # formatted set.
+        # Every process must build the same name. That fails if a field's text includes a memory
+        # address, as in "<Order object at 0x7f3a5c2e1d90>", or if the field is a set, whose order
+        # varies between processes. A "{" in the name may come from a set, as in "{'a', 'b'}".
         if has_memory_address(name) or "{" in name:
             self._reject_process_dependent_fields(name, bound.arguments)
         return name
@@ -90,8 +89,8 @@ class NameTemplate:
     def _reject_process_dependent_fields(self, name: str, arguments: Mapping[str, Any]) -> None:
         """Raise TypeError for the first field whose text would differ between processes.
 
-        This applies to sets and to objects whose text includes a memory address. String values are
-        not checked here, because the lock validates its name later.
+        A field is rejected if its value is a set, or an object whose text includes a memory
+        address. A string that contains an address is rejected later, when the lock is created.
         """
         formatter = string.Formatter()
         for _, field, _, _ in formatter.parse(self._text):
@@ -211,8 +210,8 @@ class NameFunction:
         """Return the lock name for a call with these arguments.
 
         Raises:
-            TypeError, ValueError: The name would differ between processes, or would make unrelated
-                calls share a result.
+            TypeError, ValueError: The name would differ between processes (for example, it contains
+                a set), or would make unrelated calls share a result (for example, it is empty).
         """
         # Normalize the arguments, so that f(1), f(x=1) and a default of 1 all give the same name.
         bound = self._signature.bind(*args, **kwargs)
@@ -300,8 +299,8 @@ def make_lock_decorator(
         run_call: A callback that runs each call of the decorated function under its lock.
         validate: A callback that checks the decorated function. The check runs at decoration time,
             and again at the first call, when forward references in annotations can be resolved.
-        shares_results: Whether calls with the same name share a result. If so, names are also
-            checked for values that unrelated calls could have in common.
+        shares_results: Whether calls with the same name share a result. If so, a name that
+            unrelated calls could produce by accident, such as an empty name, is rejected.
 
     Raises:
         TypeError: `name` is neither a string nor a synchronous function. The returned decorator
@@ -337,8 +336,8 @@ def make_blocking_lock_decorator(
     bind_name = _prepare_name("locked", name, shares_results=False)
 
     def decorate(function: Callable[_P, _T]) -> Callable[_P, _T]:
-        # Detect `@locks.locked` written without parentheses. That mistake replaces the user's
-        # function with `decorate`, so `function` is then the argument of an ordinary call.
+        # If the user writes `@locks.locked` without parentheses, their function is replaced by
+        # `decorate` itself. A later call such as `charge(42)` then runs `decorate(42)`.
         if not callable(function):
             raise TypeError(
                 "locked() must be given a name and then applied to a function, as in "
@@ -369,9 +368,10 @@ def make_blocking_lock_decorator(
 def _prepare_name(
     method_name: str, name: object, *, shares_results: bool
 ) -> Callable[[Callable[..., Any]], NameTemplate | NameFunction]:
-    """Validate `name`, and return a factory for the object that builds each call's lock name.
+    """Validate a decorator's `name` argument, and return a factory for a name builder.
 
-    The factory takes the decorated function as its argument.
+    The factory takes the decorated function and returns a `NameTemplate` or `NameFunction`. That
+    object builds the lock name for each call to the function.
     """
     if isinstance(name, str):
         return functools.partial(OnceNameTemplate if shares_results else NameTemplate, name)

@@ -114,9 +114,9 @@ class JobRunner:
     async def _acquire_and_run(self) -> None:
         """Acquire the lock and run `work` once.
 
-        After a run, the lock is released with a cooldown that delays the next run. If the server
-        never confirmed the release after the previous run, and the next run is not due yet, this
-        method only sets the cooldown again and does not run `work`.
+        After a run, the lock is released with a cooldown, which keeps it unavailable until the next
+        run is due. If that release fails, the cooldown may not be stored, and the next call can get
+        the lock too early. That call skips `work` and only sets the cooldown again.
         """
         self._has_succeeded = False
         async with self._lock as lease:
@@ -175,9 +175,9 @@ class JobRunner:
     async def _run_and_reschedule(self, lease: Lease) -> None:
         """Run `work` and schedule the next run. Never return while `work` is still running.
 
-        If the caller cancels this method before `work` finishes, no cooldown is set, so another
-        instance can start immediately. If the lease is lost, the job backs off as if the run had
-        failed.
+        If the caller cancels this method before `work` finishes, the next run is not delayed, so
+        another instance can start it immediately. If the lease is lost, the job backs off as if the
+        run had failed.
         """
         started_at, cancelled = clock.now(), None
         work_task = asyncio.create_task(self._call_work(lease), name=f"aiodlock job {lease.name!r}")

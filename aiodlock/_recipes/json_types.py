@@ -38,7 +38,8 @@ def _find_non_json_types(
 ) -> Iterator[str]:
     """Yield the name of each class in the type hint that cannot be restored from JSON.
 
-    The classes in `supported` and their base classes are considered restorable.
+    The classes in `supported` can be restored. Their base classes are accepted too. For example, a
+    restored `list` satisfies the hint `Sequence`.
     """
     if hint is Any or hint is inspect.Signature.empty or (hint, supported) in seen:
         return

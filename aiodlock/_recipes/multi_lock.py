@@ -18,8 +18,8 @@ from .._core.scope import LeaseScope, start_releases
 from .._core.tasks import can_await_during_exit
 
 # If `wait_timeout` runs out before all locks are acquired, the remaining locks are still tried once
-# each, using this minimal timeout. These extra attempts stop `LAST_ATTEMPT_TIMEOUT_S` after the
-# deadline, and `LockTimeout` is raised.
+# each, using this minimal timeout. If any lock is still untried `LAST_ATTEMPT_TIMEOUT_S` seconds
+# after the deadline, `LockTimeout` is raised.
 _MIN_WAIT_TIMEOUT_S: Final = 0.001
 
 
@@ -84,8 +84,8 @@ class MultiLock:
                 scope, [get_controller(lease) for lease in leases.values()], error
             )
             raise
-        # Apply the `on_lost` option only now that all locks are acquired. While acquiring, a lost
-        # lease must always cancel the wait for the next lock.
+        # All locks are now acquired, so apply the `on_lost` option. Until this point, losing a
+        # lease must cancel the wait for the next lock, regardless of that option.
         for lease in leases.values():
             get_controller(lease).cancel_on_loss = self._cancel_on_loss
         self._entries.append((scope, multi_lease))

@@ -29,9 +29,9 @@ class ReentrantLease(Lease):
         super().__init__(controller)
         self._entries: list[LeaseScope | None] = [None]  # One per acquisition, newest last.
         self._scopes: list[LeaseScope] = []  # Active `async with` blocks, innermost last.
-        # Use weak references here. If the user discards a lease without releasing it, the lease
-        # must be garbage-collected even while its task is still running. Otherwise, the watchdog
-        # would keep extending it.
+        # If the user discards a lease without releasing it, the watchdog keeps extending it until
+        # it is garbage-collected. Use weak references, so that the lease can be collected even
+        # while the task that acquired it is still running.
         self._owner = weakref.ref(get_current_owner() or self)
         controller.reentrant_lease_ref = weakref.ref(self)
 
@@ -89,7 +89,7 @@ class ReentrantLease(Lease):
             self._scopes.pop()
 
     def _remove_entry(self, scope: LeaseScope) -> bool:
-        """Undo the acquisition of an exiting `async with` block.
+        """Undo the acquisition that an `async with` block made, when that block exits.
 
         Return whether the lock should now be released.
         """
@@ -97,9 +97,9 @@ class ReentrantLease(Lease):
             self._entries.remove(scope)
         if self._controller.is_active:
             return not self._entries
-        # The lease is lost, but it may still exist on the server, for example if it was marked as
-        # lost because the client is closing. Release the lock only when the outermost `async with`
-        # block exits, so that it keeps protecting the enclosing blocks.
+        # The lease is marked as lost, but the lock may still be held on the server, for example
+        # when the client is closing. Code in the enclosing `async with` blocks is still running, so
+        # release the lock only when the outermost block exits.
         return len(self._scopes) == 1
 
 

@@ -1,7 +1,7 @@
 """Helpers for long-running jobs and partitioners.
 
-The helpers retry requests when the server denies access, and shorten a job's cooldown after the
-job's `every` interval has been reduced.
+One helper delays retries while the server denies access. Another shortens the wait for a job's next
+run when a new deployment has reduced the job's `every` interval.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from .._core.tasks import can_await_during_exit, wait_shielded
 
 _log = logging.getLogger("aiodlock")
 
-# The maximum amount by which the cooldown that the server reports can exceed the requested one. The
-# difference comes from network latency, and from etcd rounding TTLs to whole seconds.
+# The server may report a cooldown that is up to this much longer than the client requested, because
+# of network latency and because etcd rounds TTLs to whole seconds.
 COOLDOWN_TOLERANCE_S: Final = 3.0
 _MIN_CHECK_INTERVAL_S: Final = 1.0
 _MAX_CHECK_INTERVAL_S: Final = 30.0
@@ -82,7 +82,7 @@ class CooldownShortener:
 
     @contextlib.asynccontextmanager
     async def run_in_background(self) -> AsyncIterator[None]:
-        """Run the cooldown check in a background task until the `async with` block exits."""
+        """Check the cooldown periodically in the background until the `async with` block exits."""
         task = asyncio.create_task(self._run(), name=f"aiodlock cooldown {self._lock.name!r}")
         is_await_allowed = True
         try:
@@ -128,7 +128,8 @@ class CooldownShortener:
             # three cases:
             # - etcd does not record when a lock was acquired.
             # - With Redlock, the clocks of the nodes may differ.
-            # - After a lost reply, a run can start up to one TTL after the server granted the lock.
+            # - The cooldown is at most one TTL longer than `every`. The run may just have started
+            #   late, because a lost reply can delay it by up to one TTL after the lock is granted.
             age = holder.held_for or 0.0
             if snapshot.votes or age + ttl_left <= self._every + self._lock.ttl:
                 age = 0.0

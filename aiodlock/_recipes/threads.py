@@ -1,4 +1,4 @@
-"""Run blocking code under a lock without releasing the lock early."""
+"""Run blocking code in a thread, and keep the caller's lock even if the caller is cancelled."""
 
 from __future__ import annotations
 

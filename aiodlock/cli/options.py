@@ -112,7 +112,7 @@ class _NoTracebackFormatter(logging.Formatter):
 
 
 def _should_print(record: logging.LogRecord) -> bool:
-    """Omit the library's warning about a lost lease, because `run` reports it in more detail."""
+    """Return False for the lost-lease warning, because `aiodlock run` prints its own message."""
     is_lease_lost = str(record.msg).startswith("Lost the lease on")
     return not (is_lease_lost and record.levelno == logging.WARNING)
 

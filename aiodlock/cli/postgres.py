@@ -67,7 +67,12 @@ def _run(args: argparse.Namespace) -> int:
 
 
 async def _set_up(connection: Any) -> str | None:
-    """Create the tables and functions, and return the other roles that can access the tables."""
+    """Create the tables and functions.
+
+    Returns:
+        A comma-separated list of the roles that were granted access to the tables, or None if there
+        are none. The list omits the current role and the tables' owner.
+    """
     await connection.execute(build_setup_sql())
     roles: str | None = await connection.fetchval(build_other_roles_sql(), ",".join(LOCK_TABLES))
     return roles

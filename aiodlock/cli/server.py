@@ -51,8 +51,8 @@ def _run(args: argparse.Namespace) -> NoReturn:
 
 
 def _check_port_available(port: int) -> None:
-    # Check the port before starting the server. `lock_server()` cannot tell its own server from a
-    # password-protected Redis that is already listening on the port.
+    # If a password-protected Redis is already listening on the port, `lock_server()` could mistake
+    # it for the server that it has just started. Check first that the port is free.
     try:
         socket.create_server(("127.0.0.1", port)).close()
     except OSError as error:

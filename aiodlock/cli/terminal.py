@@ -113,8 +113,8 @@ def supports_color(stream: TextIO) -> bool:
     """Return whether to use color on `stream`, respecting `NO_COLOR` and `FORCE_COLOR`."""
     from rich.console import Console
 
-    # Check `NO_COLOR` here, because Rich before version 14 disables color even if the variable is
-    # empty.
+    # An empty `NO_COLOR` should not disable color, but it does in Rich versions before 14. Read the
+    # variable directly instead of relying on Rich.
     return Console(file=stream).color_system is not None and not os.environ.get("NO_COLOR")
 
 

@@ -1,7 +1,8 @@
 """FastAPI integration: a dependency that holds a lock, and HTTP responses for lock errors."""
 
-# Do not add `from __future__ import annotations` to this module. FastAPI evaluates the annotations
-# of the nested dependency function, and they refer to local variables.
+# Do not add `from __future__ import annotations` to this module. The dependency is a nested
+# function whose annotations refer to local variables of the enclosing function. That import would
+# turn the annotations into strings, and FastAPI could not resolve the variables in them.
 
 import functools
 import inspect
@@ -101,7 +102,7 @@ async def get_lock_client(_connection: HTTPConnection) -> LockClient:
     Raises:
         RuntimeError: `install` was not called for this app.
     """
-    # The parameter's name starts with an underscore so that it cannot clash with a path parameter.
+    # `_connection` starts with an underscore so that it cannot clash with a route's path parameter.
     client: LockClient | None = getattr(_connection.app.state, "aiodlock", None)
     if client is None:
         raise RuntimeError("Call aiodlock.fastapi.install(app, locks) for this app first")

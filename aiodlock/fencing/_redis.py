@@ -65,8 +65,9 @@ class RedisFence:
     def key(self, name: str) -> str:
         """Return the key of the fence for the lock `name`. Does not contact the server.
 
-        The characters `{`, `}` and `%` in the name are percent-encoded. Override this method if
-        your data uses a different hash tag.
+        The key's hash tag is the lock name, with `{`, `}` and `%` percent-encoded. On Redis
+        Cluster, the fence must have the same hash tag as the keys that it protects, so override
+        this method if those keys use a different tag.
         """
         return f"{self._prefix}{{{name.translate(_ESCAPES)}}}"
 
@@ -139,8 +140,8 @@ class RedisFence:
 
         The fence protects only the commands that you pass here. Even if it rejects these commands,
         the rest of the pipeline still runs. This method adds one entry to the list that
-        `pipeline.execute()` returns. Pass that entry to `replies` to find out whether the write
-        succeeded.
+        `pipeline.execute()` returns. Pass that entry to the fence's `replies()` method to find out
+        whether the write succeeded.
 
         Args:
             pipeline: A pipeline of a `redis.asyncio.Redis`, with or without a transaction. Cluster

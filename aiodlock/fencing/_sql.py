@@ -125,9 +125,9 @@ class SqlFence:
         or checked the fence for the same lock, this method waits for that transaction to end. A
         rollback undoes the claim. If the call is cancelled, roll back the transaction.
 
-        Each lease can claim the fence only once. You can use this to find out whether a commit
-        succeeded when its response was lost. Call `claim` again: if it raises `StaleFenceError` and
-        `stored_token` is the lease's own token, the commit succeeded.
+        Each lease can claim the fence only once. If the response to a commit is lost, call `claim`
+        again to find out whether the commit succeeded. It succeeded if `claim` raises a
+        `StaleFenceError` whose `stored_token` is the lease's own token.
 
         Args:
             connection: A connection in a transaction. It must not be inside a savepoint that could
@@ -152,7 +152,7 @@ class SqlFence:
         await self._execute_or_raise_stale(connection, _CLAIM_SQL, grant)
 
     async def check(self, connection: object, lease: HasFencingToken) -> None:
-        """Check that the fence still contains the lease's fencing token, and lock its row.
+        """Check that the lease's fencing token is still stored, and lock the row that stores it.
 
         If you run several transactions under one lease, call `claim` in the first transaction and
         `check` in each later one, before you read any data. Runs one statement, or two if the check

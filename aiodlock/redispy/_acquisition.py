@@ -46,8 +46,8 @@ _background_tasks: Final = BackgroundTasks()
 class RedisPyAcquisition:
     """Tracks one call to `Lock.acquire` until it succeeds or is rolled back.
 
-    Usually one request is enough. It stores a unique generated token, so a retry can tell whether
-    an earlier attempt already acquired the lock.
+    Usually one request is enough to acquire the lock. The request stores a unique, generated token
+    in the lock's key. If a retry finds that token there, an earlier attempt acquired the lock.
 
     A single request is unsafe in two cases:
 
@@ -136,8 +136,8 @@ class RedisPyAcquisition:
             )
         error = request.exception()
         # Roll back only if the lock's key may have been written. That is possible after a
-        # connection error, or if the temporary value was stored but the request to replace it with
-        # the token failed.
+        # connection error. It is also possible if the acquisition takes two requests and only the
+        # second one failed, in which case `_claim_deadline` is set.
         if error is not None and (isinstance(error, CONNECTION_ERRORS) or self._claim_deadline):
             cancelled = await _background_tasks.run_shielded(
                 self._roll_back(request), "rolling back", name
@@ -170,9 +170,9 @@ class RedisPyAcquisition:
         reply = await run_script(
             self._client, _SETTLE_SCRIPT, self._key, self._claim_token, self.token, ttl_ms
         )
-        # A reply of 2 means that the key already contained the token. If the temporary value's TTL
-        # has not passed yet, no other client can have acquired the lock. In that case, this request
-        # must have been sent twice, and the first attempt stored the token.
+        # A reply of 2 means that the key already contained `self.token`. Either this request was
+        # sent twice, or another client acquired the lock with the same token. No other client can
+        # acquire the lock before `claim_deadline`, so until then a reply of 2 counts as success.
         if reply.value == 1 or (reply.value == 2 and clock.now() < claim_deadline):
             return None
         return 0.0
@@ -188,9 +188,9 @@ class RedisPyAcquisition:
         if has_response and request.result() is not None:
             return  # Another client holds the lock.
         await run_script(self._client, _RELEASE_SCRIPT, self._key, self._claim_token)
-        # The temporary value may already have been replaced with the user's token, so release that
-        # token too. Skip this once the temporary value's TTL has passed, because another client may
-        # have acquired the lock with the same token since then.
+        # The second request may already have replaced the temporary claim with the user's token, so
+        # release that token too. This is safe only until the claim's TTL has passed. After that,
+        # another client may hold the lock with the same token.
         if self._has_custom_token and clock.now() < self._claim_deadline:
             await run_script(self._client, _RELEASE_SCRIPT, self._key, self.token)
 
@@ -228,9 +228,10 @@ async def release_lock(client: RedisClient, key: RedisKey, token: str | bytes) -
 def _start_request(request: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
     """Run a request in its own task, so that cancelling the caller does not cancel the request.
 
-    If a request is cancelled, redis-py closes the connection. The request could still reach the
-    server later, even after the request that was meant to undo it. On Python 3.11, redis-py can
-    also swallow the cancellation.
+    Cancelling a request is unsafe. redis-py closes the connection, but the request may already be
+    on its way to the server. A cancelled acquire request could then arrive after the release that
+    was sent to undo it, and leave the lock held. On Python 3.11, redis-py can also swallow the
+    cancellation.
     """
     return asyncio.get_running_loop().create_task(request, name=f"aiodlock.redispy {name}")
 

@@ -182,8 +182,9 @@ class Lock(RedisPyLock):
     def release(self) -> Coroutine[Any, Any, None]:
         """Release the lock that the calling task holds. Makes one script call.
 
-        If the call is cancelled, the lock is still released. The cancellation waits at most 1 s for
-        the release. If the release takes longer, it continues in the background.
+        If the call is cancelled, the lock is still released. The call waits up to 1 s for the
+        release before it raises `CancelledError`. If the release takes longer, it continues in the
+        background.
 
         Raises:
             redis.LockError: The lock was not acquired, or was already released.

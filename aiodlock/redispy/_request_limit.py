@@ -24,8 +24,8 @@ from ._scripts import RedisClient, RedisKey
 # This is about a third of the default connection pool size in redis-py 8. The other connections
 # remain available for releasing locks and for the application's own commands.
 _MAX_CONCURRENT_ATTEMPTS: Final = 32
-# A task may still be queued for its turn to send a request when its timeout expires. It then checks
-# at this interval that the server is still responding to other tasks.
+# If a task's timeout expires while the task is queued to send a request, it keeps waiting as long
+# as the server is responding to other tasks. It checks for such responses at this interval.
 _PROGRESS_CHECK_INTERVAL_S: Final = 1.0
 
 # There is one limiter for each combination of event loop, client and cluster node. A limiter is

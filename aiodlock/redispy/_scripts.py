@@ -148,9 +148,9 @@ class _ScriptRequest:
     async def _send_to_cluster(self, cluster: RedisCluster, args: tuple[CommandArg, ...]) -> Any:
         await cluster.initialize()
         self.send_count += 1
-        # The cluster client retries requests without telling the caller, so bypass it for the first
-        # attempt and send the request directly to the key's node. Use the cluster client for later
-        # attempts, because it can find the key's new node after a failover.
+        # The caller needs to know whether the script may have run twice, but the cluster client
+        # retries requests silently. Therefore, send the first attempt directly to the key's node.
+        # Later attempts use the cluster client, which can find the key's new node after a failover.
         if self.attempt_count == 1:
             try:
                 node = cluster.get_node_from_key(self._key)  # type: ignore[arg-type]

@@ -15,8 +15,9 @@ OwnerTask = asyncio.Task[Any] | None
 class TaskLocalTokenStore(SimpleNamespace):
     """Stores a separate lock token for each task. Used as `lock.local` by default.
 
-    If a task has never tried to acquire this lock object, it sees the token that any task stored
-    most recently. This lets one task acquire the lock and another task release it, as in redis-py.
+    A task that has never tried to acquire this lock object has no token of its own. It gets the
+    most recently stored token instead, regardless of which task stored it. This lets one task
+    acquire the lock and another task release it, as in redis-py.
     """
 
     def __init__(self) -> None:
@@ -76,7 +77,7 @@ class SharedTokenStore(SimpleNamespace):
         self.token = token
 
     def on_not_acquired(self, owner: OwnerTask) -> None:
-        """Keep the shared token after a failed acquisition, as another task may hold the lock."""
+        """Do nothing, because the stored token may belong to another task that holds the lock."""
 
     def discard(self, token: bytes) -> None:
         if self.token == token:

@@ -18,7 +18,7 @@ from ._scripts import CONNECTION_ERRORS
 # Make the last attempt this long before the deadline, so that the response arrives in time.
 _LAST_ATTEMPT_MARGIN_S: Final = 0.02
 # Wait this much longer than the holder's remaining TTL before trying again. The server reports the
-# TTL in whole milliseconds, so the key can outlive it slightly.
+# TTL in whole milliseconds, so the key can expire slightly later than reported.
 _EXPIRY_SLACK_S: Final = 0.002
 # The maximum duration of one sleep, so that a wait without a deadline still uses a finite timer.
 _MAX_SLEEP_S: Final = 3600.0

@@ -82,9 +82,9 @@ class BlockingContextManager(Generic[_T]):
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        # A signal handler can raise an exception such as `KeyboardInterrupt` at any point. The lock
-        # must still be released, so even the `Call` is created inside the `try` block. An exception
-        # raised just before the `try` block cannot be handled.
+        # A signal handler can raise an exception such as `KeyboardInterrupt` at any point. Do all
+        # the work inside the `try` block, including creating `call`, so that the `except` clause
+        # can still release the lock. Only the moment before the `try` block is unprotected.
         call = None
         try:
             call = Call(lambda: self._exit(error))

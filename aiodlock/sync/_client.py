@@ -80,16 +80,16 @@ class AdoptOptions(TypedDict, total=False):
 class LockClient:
     """A blocking client that creates distributed locks and manages their connections.
 
-    Create one client at module level, usually with `from_url`. It starts no thread and opens no
-    connection until its first use. Clients, locks and leases are thread-safe.
+    Create one client at module level, usually with `from_url`. The client does not start its
+    background thread or connect until its first use. Clients, locks and leases are thread-safe.
 
     After a fork, the child process opens its own connections. The parent keeps its leases, and the
     child's copies of them are lost with the reason `CLOSED`.
 
-    `with client` closes the client on exit, and reopens a client that was closed. Closing is
+    Leaving a `with client` block closes the client, and entering another one reopens it. Closing is
     optional. When the process exits, the leases of the main thread and of finished threads are
-    released. Those of running daemon threads are left to expire, because their work may still be
-    in progress.
+    released. The leases of running daemon threads are left to expire, because those threads may
+    still be working.
 
     Args:
         redis: A `redis.asyncio.Redis` or `RedisCluster` that no other code uses, because its
@@ -310,8 +310,8 @@ class LockClient:
 
     def _attach(self, async_client: aiodlock.LockClient) -> None:
         self._async_client = async_client
-        # If the application passed in a Redis client, its connections will belong to the background
-        # loop, where the application cannot close them. Make `close` responsible for them instead.
+        # If the application passed in a Redis client, that client will open its connections on the
+        # background event loop. The application cannot close them there, so make `close` do it.
         get_factory(async_client).take_ownership()
         self._lease_factory = LeaseFactory()
         _async_clients.add(async_client)
@@ -319,7 +319,7 @@ class LockClient:
 
 
 def _forward(options: Mapping[str, object]) -> dict[str, Any]:
-    """Return the keyword arguments for the async client."""
+    """Return a copy of `options` for the async client. Raise TypeError for async-only options."""
     for option, reason in _ASYNC_ONLY_OPTIONS.items():
         if option in options:
             raise TypeError(f"aiodlock.sync has no {option!r} option, because {reason}")
@@ -336,9 +336,9 @@ def _close_discarded_client(async_client: aiodlock.LockClient) -> None:
     Otherwise, the background loop would keep the connections open forever.
     """
     if (runtime := get_runtime(async_client)) is not None:
-        # The client's leases may have been garbage-collected at the same time, and their finalizers
-        # may not have run yet. Such leases must be left to expire, but closing the client would
-        # release them. Therefore, close the client only once it has no leases.
+        # A garbage-collected lease must expire rather than be released, but closing the client
+        # releases every lease that it still tracks. The client may still track leases that were
+        # collected together with it, so wait until their finalizers have removed them.
         close = background_loop.Call(async_client.aclose)
         runtime.loop.call_soon_threadsafe(runtime.call_when_idle, close.start)
 

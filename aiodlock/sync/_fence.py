@@ -70,7 +70,7 @@ class SqlFence:
         run_without_suspending(self._async_fence.claim(adapter, lease))
 
     def check(self, connection: object, lease: HasFencingToken) -> None:
-        """Check that the fence still contains the lease's fencing token, and lock its row.
+        """Check that the lease's fencing token is still stored, and lock the row that stores it.
 
         If you run several transactions under one lease, call `claim` in the first transaction and
         `check` in each later one, before you read any data.

@@ -50,7 +50,10 @@ class LeaseFactory:
     def acquire(
         self, name: str, function: Callable[[], Awaitable[aiodlock.Lease | None]]
     ) -> Lease | None:
-        """Run an async acquisition of the lock `name`, and return the blocking lease, if any."""
+        """Run the async `function` to acquire the lock `name`, and return a blocking `Lease`.
+
+        Return None if `function` returns None, as `try_acquire` does when the lock is unavailable.
+        """
 
         async def acquire() -> tuple[aiodlock.Lease, Lease] | None:
             async_lease = await function()
@@ -77,9 +80,8 @@ class Lease(_bridge.BlockingContextManager["Lease"]):
     raise `LeaseLostError`. If the block raises its own exception, that exception propagates, with a
     note about the loss.
 
-    A method is *interrupted* if an exception such as `KeyboardInterrupt`, Celery's
-    `SoftTimeLimitExceeded` or `gevent.Timeout` is raised while it waits. The exception always
-    propagates unchanged.
+    While a method is waiting, it can be interrupted by an exception such as `KeyboardInterrupt`,
+    Celery's `SoftTimeLimitExceeded` or `gevent.Timeout`. The exception always propagates unchanged.
     """
 
     def __init__(self, async_lease: aiodlock.Lease, lease_factory: LeaseFactory) -> None:
@@ -196,10 +198,11 @@ class Lease(_bridge.BlockingContextManager["Lease"]):
 
         Raises:
             LeaseLostError: The lease was lost. Let the error propagate out of the transaction.
-            ServerUnreachable, NotAllowedError: A request on the client's own connection failed.
+            ServerUnreachable, NotAllowedError: A request on the `LockClient`'s own connection
+                failed.
             UnsupportedFeatureError: The backend is not PostgreSQL.
-            RuntimeError: No transaction is open, the transaction cannot see the lease, or the
-                lease was released.
+            RuntimeError: No transaction is open, the lease was released, or the transaction cannot
+                see the lease (for example, because `connection` is to a different database).
             TypeError: The type of `connection` is not supported.
             Exception: Errors from the database driver propagate unchanged.
         """
@@ -234,9 +237,11 @@ class Lease(_bridge.BlockingContextManager["Lease"]):
     def hand_over(self, *, within: float | timedelta) -> str:
         """Exchange the lease for a ticket that another process can pass to `LockClient.adopt`.
 
-        The lock stays held throughout the transfer, and this lease then counts as released. Makes
-        one round trip. If the call is interrupted, the caller never receives the ticket. The lock
-        is then released, or expires after `within` seconds if the ticket was already issued.
+        The lock stays held throughout the transfer, but this lease counts as released once the call
+        returns. The call makes one round trip.
+
+        If the call is interrupted, the caller never receives the ticket, so the lock is released.
+        However, if the ticket was already issued, the lock expires after `within` seconds instead.
 
         Args:
             within: Seconds for which the ticket is valid, at least 0.01.
@@ -295,9 +300,10 @@ class Lock(_bridge.BlockingContextManager[Lease]):
     Any number of threads can share the object. Each `with lock as lease` block is a separate
     acquisition, and raises the same errors as `acquire`.
 
-    While only one block is open, any thread may exit it. Otherwise, each block must be exited by
-    the thread that entered it. A generator can be resumed or closed by a different thread, so
-    inside a generator, use `with lock.acquire()` or a separate lock object.
+    If several `with lock` blocks are active on the same object, each block must end in the thread
+    that entered it. If only one is active, it may end in any thread. This matters in a generator,
+    which another thread may resume or close. In a generator, use `with lock.acquire()` or a lock
+    object that is not shared.
     """
 
     def __init__(self, async_lock: aiodlock.Lock, lease_factory: LeaseFactory) -> None:
@@ -333,7 +339,7 @@ class Lock(_bridge.BlockingContextManager[Lease]):
             NotAllowedError: The server denied a required command.
             WrongLockTypeError: The key holds other data or a different type of lock.
             RuntimeError: The client is closed, an event loop is running in the calling thread, or
-                the thread is in a `with` block of this lock and would wait for it forever.
+                the thread already holds this lock in a `with` block and would deadlock.
             TypeError, ValueError: `wait_timeout` is invalid.
         """
         lease = self._lease_factory.acquire(
@@ -360,7 +366,9 @@ class Lock(_bridge.BlockingContextManager[Lease]):
         )
 
     def inspect(self) -> LockInfo:
-        """Return the lock's current holders and the number of waiters. Safe to interrupt.
+        """Return the lock's current holders and the number of waiters.
+
+        This method only reads from the server, so it is safe to interrupt, for example with Ctrl-C.
 
         Raises:
             ServerUnreachable: The server did not respond within `request_timeout`.

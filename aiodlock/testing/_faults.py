@@ -213,8 +213,9 @@ async def _revoke_leases(
         controller.mark_lost(reason, cancel_scopes=False)
     if controllers:
         release_task = controllers[0].background.start(release_all(), "releasing")
-        # Shield the release, because the calling task is cancelled if it holds one of the lost
-        # leases. No timeout is needed here, because each request has its own timeout.
+        # If the calling task holds one of the lost leases, it may be cancelled during this wait.
+        # Shield the wait so that the releases finish first. Each release has its own timeout, so
+        # none is needed here.
         if cancelled := await wait_shielded(release_task, timeout=math.inf):
             raise cancelled
 

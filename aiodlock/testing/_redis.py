@@ -113,8 +113,8 @@ class LockServer:
     async def __aenter__(self) -> Self:
         try:
             for port in _iter_candidate_ports(self._server_args):
-                # Do not start the server in a worker thread, because the kernel kills the server
-                # when the thread that started it exits.
+                # On Linux, `_spawn` uses PR_SET_PDEATHSIG, which kills the server when the thread
+                # that started it exits. Do not call it in a worker thread, which may exit early.
                 self._spawn(port)
                 if await asyncio.to_thread(self._wait_ready):
                     return self
@@ -332,7 +332,8 @@ def _is_serving(port: int, pid: int) -> bool:
                 reply += chunk
                 if b"process_id:%d\r\n" % pid in reply:
                     return True
-                if reply.startswith(b"-"):  # An error reply still means that the server is up.
+                # An error reply means that the server is ready, unless it is still loading data.
+                if reply.startswith(b"-"):
                     return not reply.startswith(b"-LOADING")
     except OSError:
         pass

@@ -4,9 +4,10 @@
 Each category of request has a separate concurrency limit, so that a large number of acquiring tasks
 cannot prevent a holder from extending its lease.
 
-Listing a lock's queue is expensive, because etcd reads every key in the queue. For each lock, only
-this client's first waiter lists the queue, and it does so rarely while it is far from the front.
-All other polls just keep the waiter's key alive and return the result of the most recent listing.
+Listing a lock's queue is expensive, because etcd reads every key in the queue. If several of this
+client's tasks wait for the same lock, only the first one lists the queue. While that task is far
+from the front of the queue, it skips the listing on most polls. A poll without a listing just keeps
+the waiter's key alive and returns the result of the most recent listing.
 """
 
 from __future__ import annotations
@@ -48,27 +49,28 @@ from .wakeups import DeletionWatcher
 
 _T = TypeVar("_T")
 
-# The maximum number of concurrent requests in each category. `acquire_limits` already keeps the
-# number of acquire requests lower than this, so the "acquire" limit is reached only if requests
+# The maximum number of concurrent requests in each category. Acquire requests are also subject to
+# a lower limit, set by the backend's `acquire_limits`. They reach the limit below only if requests
 # keep running after their callers have timed out or been cancelled.
 _CONCURRENCY_LIMITS: Final = {"acquire": 24, "extend": 4, "release": 64, "other": 4}
-# A waiter that is far from the front of the queue reads the queue only this often. The longer
-# interval is used while the watch for deleted keys is working, and the shorter one otherwise.
+# How often a waiter that is far from the front of the queue rereads the queue. The first interval
+# applies while the client is subscribed to etcd's key deletion events, and the second otherwise.
 _LIST_INTERVAL_S, _UNWATCHED_LIST_INTERVAL_S = 6.0, 1.0
-# If the final attempt to acquire a lock times out, but etcd reported within this many seconds that
-# the lock is held, the client reports the lock as held instead of reporting a connection error.
+# If the final attempt to acquire a lock times out, the client reuses etcd's last "lock is held"
+# reply instead of reporting a connection error. The reply must be less than this many seconds old.
 _MAX_REFUSAL_AGE_S: Final = 2.0
-# The maximum number of requests needed to join a queue. The timeout of a poll is `request_timeout`
-# multiplied by this number. With a shorter timeout, clients of a busy etcd would keep timing out
-# and starting over.
+# One poll (an attempt to acquire a lock) can take up to this many requests, so its timeout is this
+# number times `request_timeout`. With a shorter timeout, clients of a busy etcd server would keep
+# timing out and starting over.
 _MAX_REQUESTS_PER_POLL: Final = 7
 
 
 @dataclass(slots=True)
 class _LocalWaiters:
-    """This client's waiters for one lock, and etcd's most recent reply that the lock is held.
+    """The state shared by this client's waiters for one lock.
 
-    `contenders` maps owner tokens to waiters, in arrival order.
+    `contenders` maps owner tokens to waiters, in arrival order. `last_refusal` is the result of the
+    most recent attempt that found the lock held.
     """
 
     contenders: dict[str, EtcdContender] = field(default_factory=dict)
@@ -76,10 +78,10 @@ class _LocalWaiters:
     refused_at: float = 0.0
 
     def can_skip_listing(self, contender: EtcdContender, max_age_s: float) -> bool:
-        """Return whether `contender` can poll without listing the queue.
+        """Return whether the waiter `contender` can poll without reading the queue from etcd.
 
-        That is the case if `contender` is far from the front of the queue, or behind another of
-        this client's waiters.
+        It can if it is queued behind another of this client's waiters, or if it was far from the
+        front when it read the queue within the last `max_age_s` seconds.
         """
         if contender.is_far_from_head(max_age_s):
             return True
@@ -91,10 +93,10 @@ class _LocalWaiters:
 
 class EtcdBackend(SupportsQueue[EtcdContender]):
     max_extend_batch = 1
-    # Requests are limited because each one in flight needs its own connection. Queues are kept
-    # short because each waiter sends a request every two seconds to keep its key alive. If a busy
-    # etcd cannot keep up with those requests, the keys expire before they reach the front of the
-    # queue, and nobody gets the lock.
+    # `requests` is low because each request in flight needs its own connection.
+    # `waiters_per_lock` is low because each waiter sends a request every two seconds to keep its
+    # key alive. If etcd cannot keep up with those requests, the waiters' keys expire before they
+    # reach the front of the queue, and nobody gets the lock.
     acquire_limits = AcquireLimits(requests=12, waiters_per_lock=32)
 
     def __init__(self, gateway: EtcdGateway, prefix: str, request_timeout: float) -> None:
@@ -174,7 +176,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
                 return local_waiters.last_refusal._replace(queue_position=-1)
             raise
         acquisition.needs_release = contender.needs_release
-        # The etcd lease may last longer than the requested TTL, so limit the deadline to that TTL.
+        # The TTL of an etcd lease is rounded up to whole seconds, so the lease may last longer than
+        # requested. Limit the deadline to the requested TTL.
         if isinstance(result, Granted):
             return result._replace(
                 deadline=min(result.deadline, clock.compute_deadline(requested_at, ttl_ms))

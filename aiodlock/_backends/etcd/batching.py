@@ -20,8 +20,7 @@ _MAX_BATCH_SIZE: Final = 128  # The default of etcd's --max-txn-ops.
 class DeleteBatcher:
     """Deletes the keys of released locks in batches.
 
-    The queue is bounded, because each pending release adds only one key. If a request to etcd
-    fails, all queued deletions fail.
+    If the request for one batch fails, the deletions that are still waiting to be sent fail too.
     """
 
     def __init__(self, gateway: EtcdGateway) -> None:
@@ -32,7 +31,8 @@ class DeleteBatcher:
     def delete(self, key: str) -> asyncio.Future[bool | None]:
         """Queue `key` for deletion.
 
-        The future's result is whether the key existed, or None if the outcome is unknown.
+        The future's result is whether the key existed. If a request to etcd fails, the result is
+        None, and the key may or may not have been deleted.
         """
         if not self._pending:
             self._send_task = create_shared_task(self._send_all(), name="aiodlock request")

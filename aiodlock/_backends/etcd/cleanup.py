@@ -28,7 +28,7 @@ _MAX_OBSERVED_COOLDOWNS: Final = 10_000
 class CleanupTasks:
     """Background tasks that retry a request until it succeeds or the client closes.
 
-    There is one task for each lock that this client put in cooldown, and one per failed release.
+    A task either deletes a lock's key when its cooldown ends, or retries a release that failed.
     """
 
     def __init__(self) -> None:
@@ -81,10 +81,10 @@ class CooldownExpiryTracker:
     A cooldown's key is normally deleted by the client that started the cooldown, but that client
     may have exited.
 
-    The etcd lease of a cooldown is never renewed or reused. The cooldown therefore ends no later
-    than any expiry time that etcd has reported for that lease, and this class remembers the
-    earliest such time. Clocks do not need to be synchronized. Only the `_MAX_OBSERVED_COOLDOWNS`
-    most recently seen cooldowns are remembered.
+    Each time etcd reports the remaining TTL of a cooldown's lease, this class converts it to an
+    end time on the local clock. Clients never renew or reuse such a lease, so the cooldown is over
+    once the earliest of those times has passed. Only the `_MAX_OBSERVED_COOLDOWNS` most recently
+    seen cooldowns are remembered.
     """
 
     def __init__(self) -> None:

@@ -6,11 +6,11 @@ responding or loses contact with the leader. All requests then go to the next me
 This module never retries a request that etcd may already have applied, because only the caller
 knows whether it is safe to apply the request twice.
 
-If no connection is idle, a request normally opens a new one, which counts against the request's
-timeout. On a slow network, that timeout may be too short. After such a timeout, the client
-therefore opens a connection in a background task, which has the longer connect timeout. If that
-connection does turn out to be slow to open, the client keeps opening connections in the background,
-and requests wait for them. It returns to normal when a connection attempt is fast or fails.
+If no connection is idle, a request normally opens its own. On a slow network, connecting can take
+longer than the request timeout. When a request times out on a new connection, the client therefore
+connects again in a background task, using the longer connect timeout. If this attempt succeeds but
+is slow, later requests also wait for the background task to connect. Requests go back to opening
+their own connections once a background attempt succeeds quickly or fails.
 """
 
 from __future__ import annotations
@@ -78,7 +78,8 @@ class EtcdGateway:
         self._reply_timeout = ReplyTimeout(request_timeout)
         self._connect_timeout = resolve_connect_timeout(url.connect_timeout, request_timeout)
         self._connect_task: asyncio.Task[TransientError | None] | None = None
-        # The background connection attempt in progress, which a failover must not abort.
+        # The state of the request that `_connect` is sending, if any. When `_fail_over` aborts
+        # requests, it skips this one.
         self._connect_state: RequestState | None = None
         self._has_explicit_timeout = url.connect_timeout is not None
         self._are_connections_slow = False
@@ -119,8 +120,8 @@ class EtcdGateway:
             member, response = await self._post(
                 method, await self._authenticate(stale_header=auth_header), body
             )
-            # The etcd server rejected an auth token that was just issued. The credentials are
-            # valid, so the server must be faulty.
+            # etcd has just issued a new auth token, so the credentials are valid. If the server
+            # rejects the new token too, treat that server as faulty.
             if _is_auth_token_rejected(response):
                 self._fail_over(member)
                 raise TransientError(f"{member}: {response['message']}")
@@ -161,7 +162,7 @@ class EtcdGateway:
 
     @property
     def _member_timeout_s(self) -> float:
-        """The timeout for one etcd server, short enough to leave time for a second server."""
+        """How long to wait for one etcd server, leaving time to try another if there is one."""
         return self._request_timeout / min(2, len(self._members))
 
     async def _check_version(self) -> None:
@@ -187,7 +188,10 @@ class EtcdGateway:
             )
 
     async def _authenticate(self, stale_header: str | None = None) -> str:
-        """Return the auth token, logging in if it is missing or equals `stale_header`.
+        """Return the cached auth token, logging in first if there is none.
+
+        If etcd has rejected a token, pass that token as `stale_header`. This method then logs in
+        again, unless another caller has already replaced the token.
 
         Concurrent callers share one login, because checking a password takes etcd about 0.1 s.
         """
@@ -217,16 +221,16 @@ class EtcdGateway:
         self, member: ServerAddress, response: Json, ignore_code: int | None
     ) -> Json:
         if "code" not in response:
-            # Treat a lower Raft term as a change too, because term numbers start again when a
-            # cluster is restored from a backup.
+            # The Raft term normally only increases, but it is reset when a cluster is restored from
+            # a backup. Increment `epoch` whether the term went up or down.
             if (term := response["header"].get("raft_term", self._raft_term)) != self._raft_term:
                 self._raft_term = term
                 self.epoch += 1
             return response
         code, message = response["code"], response["message"]
         if code == NOT_FOUND and "lease" not in message:
-            # This "not found" error is about the URL path, not about an etcd lease. The server does
-            # not provide the JSON API, so fail over to the next server.
+            # The server did not find the URL path, which means that it does not provide etcd's JSON
+            # API. Clear the error code, so that the client fails over to the next server below.
             code = None
         elif code == ignore_code:
             return {}
@@ -267,8 +271,8 @@ class EtcdGateway:
                 if not is_stream and not http.has_idle_connection(state.member):
                     self._new_connection_users.add(state)
                 await self._resolve_member(http, state)
-                # The timeout depends on the number of servers, which the DNS lookup may have
-                # changed.
+                # The DNS lookup above may have changed the number of known servers. The timeout
+                # depends on that number, so compute the timeout again.
                 if client is http:
                     state.timeout = self._member_timeout_s
                 reuse_timeout = min(state.timeout, self._reply_timeout.seconds)
@@ -289,9 +293,9 @@ class EtcdGateway:
                 self._new_connection_users.discard(state)
                 self._connection_freed.set()
         if self.url.has_login:
-            # Discard the auth token, so that the next request logs in again. The cluster may be
-            # unreachable because it is being rebuilt, and the new cluster would hang on requests
-            # that use the old token.
+            # No server is reachable, possibly because the cluster is being recreated. A request
+            # that sends the old auth token to the new cluster would hang. Discard the token,
+            # so that the next request logs in again.
             self._auth_header = None
         raise ConnectError(f"cannot connect to etcd at {'; '.join(failures)}") from cause
 
@@ -309,9 +313,10 @@ class EtcdGateway:
                 self._reply_timeout.on_expired()
             elif http is self._http and not self._are_connections_slow:
                 self._start_connecting(http, state.member)
-        # Switch to the next server, except in two cases. First, a watch that had already started
-        # may end even though the server is healthy. Second, if connections are slow to open,
-        # switching would close a connection that the background task has only just opened.
+        # Switch to the next server, except in two cases:
+        # - The request was a watch that had already started. A watch can end on a healthy server.
+        # - Connections are slow to open, and the request used a new one. Switching would close a
+        #   connection that has only just been opened in the background.
         is_slow = self._are_connections_slow and state.is_connection_new
         if not (state.is_stream and state.may_be_sent) and not is_slow:
             self._fail_over(state.member)
@@ -319,10 +324,11 @@ class EtcdGateway:
     async def _wait_for_idle_connection(self, http: HttpClient) -> TransientError | None:
         """Wait for an idle connection, if connections are being opened in the background.
 
-        Connections are opened in the background if they have been slow to open, or if the user has
-        set a connect timeout. Otherwise, this method returns immediately. The wait is limited to
-        the request timeout, so that it cannot prevent the client from closing. The connection
-        attempt continues even if the wait times out.
+        The client opens connections in the background if earlier ones were slow to open, or if the
+        user has set a connect timeout. In all other cases, this method returns immediately.
+
+        The wait is limited to the request timeout, so that a slow connection attempt cannot prevent
+        the client from closing. The attempt continues even if the wait times out.
 
         Returns:
             The error if the connection attempt failed, otherwise None.
@@ -340,8 +346,9 @@ class EtcdGateway:
                 raise TransientError("the client was closed")
             if connect_task.done() and (error := connect_task.result()):
                 return error
-            # The background connection was opened but has already been closed. Some proxies close
-            # every connection after one response, so stop waiting and let the request open its own.
+            # Some proxies close every connection after one response, so the pool never gets an idle
+            # connection. If the new connection is already closed, stop waiting and let the request
+            # open its own connection.
             if connect_task.done() and not http.is_connected(self._members.current):
                 break
         return None
@@ -386,7 +393,7 @@ class EtcdGateway:
         return None
 
     def _fail_over(self, member: ServerAddress) -> None:
-        """Switch to the next etcd server if the failed `member` is still the current one."""
+        """Switch from the failed etcd server `member` to the next one, unless already switched."""
         if member != self._members.current:
             return
         self._members.advance_past(member)

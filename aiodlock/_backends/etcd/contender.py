@@ -10,9 +10,9 @@ harmless:
 - If the write was meant to create the key, the client revokes the etcd lease that the write used
   before doing anything else. Revoking deletes the key if it was created, and makes the write fail
   if it arrives later.
-- If the write was meant to move the key to another lease, the client moves the key again before it
-  relies on any lease. Each move stores a sequence number in the key, and a delayed move fails if
-  the key already has a higher number.
+- If the write was meant to move the key to another lease, the client no longer knows which lease
+  the key is attached to. It therefore moves the key again before relying on either lease. Each move
+  stores a sequence number in the key, and a delayed move fails if the key has a higher number.
 """
 
 from __future__ import annotations
@@ -62,9 +62,9 @@ class EtcdContender:
 
     Attributes:
         revision: The key's create revision, or 0 if no key is known to exist.
-        predecessors: The keys that were directly ahead of this key in the queue at the revision
-            `seen_revision`. The nearest key is last.
-        knows_all_predecessors: Whether `predecessors` included every key ahead of this key.
+        predecessors: Up to `_MAX_PREDECESSORS` keys that were just ahead of this key when the queue
+            was last read. The nearest key is last.
+        knows_all_predecessors: Whether that read returned every key ahead of this key.
     """
 
     def __init__(
@@ -84,10 +84,12 @@ class EtcdContender:
         # The etcd lease that the key is attached to. None if there is no key, or if a request to
         # move the key to another lease got no response.
         self.lease: EtcdLease | None = None
-        # If a request to create the key got no response, this is the etcd lease that it used. etcd
-        # may still apply that request later.
+        # If a request to create the key gets no response, etcd may still create the key later. To
+        # prevent that, the request's etcd lease is stored here and revoked before the next attempt
+        # or on release.
         self._in_doubt_lease: EtcdLease | None = None
-        self._valid_until = 0.0  # While the lock is held, the key must not expire before this time.
+        # The time until which the lock was granted or extended. The key must not expire sooner.
+        self._valid_until = 0.0
         self._move_counter = itertools.count(1)
         self._delete_future: asyncio.Future[bool | None] | None = None
         self._release_count = 0
@@ -99,7 +101,7 @@ class EtcdContender:
         return bool(self.revision or self._in_doubt_lease)
 
     def is_far_from_head(self, max_age_s: float) -> bool:
-        """Return whether this waiter is far from the front of the queue.
+        """Return whether more than `_MAX_PREDECESSORS` keys are ahead of this waiter in the queue.
 
         The result is False if the queue was last read more than `max_age_s` seconds ago.
         """
@@ -136,7 +138,7 @@ class EtcdContender:
         return await self._replace_outdated_lease(waiter_ttl, valid_until)
 
     async def acquire_or_enqueue(self, ttl: float, waiter_ttl: float) -> Granted | QueueStatus:
-        """Join the queue if necessary, and acquire the lock if this key is the oldest."""
+        """Join the queue if necessary, and acquire the lock if the caller is first in line."""
         if not self.revision:
             await self._create_key(waiter_ttl, unless_exists={"key": self.key})
         # List the queue in a separate, read-only transaction. etcd applies writes one at a time, so
@@ -249,8 +251,9 @@ class EtcdContender:
     async def break_lock(self) -> ReleaseResult:
         """Delete the key of the holder or waiter whose owner token is `self.token`.
 
-        This is used to force-release another client's lock. If the lock is in cooldown, its key has
-        a different token (see `make_cooldown_token()`), and `self.token` must match that one.
+        This is used to force-release another client's lock. During a cooldown, the lock is held
+        under a placeholder token from `make_cooldown_token()`. To end the cooldown, `self.token`
+        must be that placeholder, not the former holder's token.
         """
         oldest = parse_entries(await self._gateway.request("kv/range", self._holder_query))
         was_retried = self._release_count > 0
@@ -258,8 +261,8 @@ class EtcdContender:
             self._release_count += 1
             removed = await self._delete_key(oldest[0].key)
             if oldest[0].is_cooldown:
-                # The key's etcd lease was created only for this cooldown. Revoke it, because it
-                # would otherwise stay on the server until the cooldown would have ended.
+                # The deleted key had its own etcd lease, which was created for this cooldown.
+                # Revoke the lease now instead of leaving it on the server until it expires.
                 await self._lease_pool.revoke(oldest[0].lease_id)
             return ReleaseResult(removed, None, was_retried)
         if oldest and oldest[0].key != self.key:
@@ -271,7 +274,7 @@ class EtcdContender:
     async def _create_key(
         self, ttl: float, *, unless_exists: Json, on_failure: Sequence[Json] = ()
     ) -> Json:
-        """Create this contender's key if the key range `unless_exists` is empty."""
+        """Create this contender's key, unless a key already exists in the range `unless_exists`."""
         await self._revoke_in_doubt_lease()
         lease = self._in_doubt_lease = await self._lease_pool.acquire(
             ttl, _compute_required_lease_expiry(ttl)
@@ -324,12 +327,12 @@ class EtcdContender:
     async def _replace_outdated_lease(self, ttl: float, valid_until: float) -> bool:
         """Move the key to a new etcd lease if its lease was granted by a former etcd leader.
 
-        A former leader may wrongly revoke such a lease (see `lease_pool.py`). A lock holder must
-        make a linearizable request before calling this method, so that the client knows the current
-        Raft term.
+        A former leader may wrongly revoke such a lease (see `lease_pool.py`). The client detects a
+        leader change from the Raft term (the election number) in etcd's replies. A lock holder must
+        therefore make a linearizable request first, so that the client has seen the current term.
 
-        If etcd elects another leader in the meantime, the key is moved again. The request timeout
-        limits the total duration.
+        If etcd elects another leader during the move, the key is moved again. All of the moves
+        together must finish within the request timeout.
 
         Returns:
             False if the key no longer exists.
@@ -342,10 +345,9 @@ class EtcdContender:
         self, ttl: float, valid_until: float, *, is_cooldown: bool = False
     ) -> bool:
         """Attach the key to another etcd lease. Return False if the key is gone."""
-        # Never reuse an etcd lease for a cooldown. Waiters read the lease's remaining TTL to find
-        # out when the cooldown ends. A reused lease has been renewed, and a former etcd leader that
-        # missed the renewal could report too short a TTL. Waiters would then end the cooldown
-        # early.
+        # Never reuse an etcd lease for a cooldown. A reused lease may have been renewed, and a
+        # former etcd leader that missed the renewal could report too short a TTL. Waiters use that
+        # TTL to find out when the cooldown ends, so they would end it early.
         lease = await (
             self._lease_pool.grant(ttl)
             if is_cooldown

@@ -40,7 +40,7 @@ class LockEntry(NamedTuple):
 
     @property
     def owner(self) -> str:
-        """The key's owner token. During a cooldown, a placeholder token is returned instead."""
+        """The key's owner token or, during a cooldown, a placeholder that matches no holder."""
         return tokens.make_cooldown_token(self.token) if self.is_cooldown else self.token
 
     @property

@@ -72,8 +72,8 @@ class EtcdLeasePool:
     async def grant(self, ttl: float) -> EtcdLease:
         """Create a new etcd lease that lasts at least `ttl` seconds."""
         if not self._gateway.epoch:
-            # The current Raft term is not known yet, but every etcd response includes it. Look up
-            # an arbitrary lease ID to get a response, because that requires no permissions.
+            # The current Raft term is not known yet. Every etcd response includes the term, so any
+            # request will do. Look up an arbitrary lease ID, since that needs no permissions.
             await self.time_to_live("1")
         # The gateway's `epoch` changes whenever etcd elects a leader. Read it before sending the
         # request, so that the lease is treated as outdated if an election happens in the meantime.
@@ -111,7 +111,7 @@ class EtcdLeasePool:
     async def time_to_live(self, lease_id: str) -> float | None:
         """Return the remaining TTL of a lease, rounded up to whole seconds.
 
-        Return None if `lease_id` is "0", which means that a key has no lease.
+        Return None if `lease_id` is "0", the ID that etcd reports for a key without a lease.
         """
         if lease_id == "0":
             return None

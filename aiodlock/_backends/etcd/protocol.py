@@ -79,8 +79,8 @@ class _TrackingConnector(aiohttp.TCPConnector):
         # The number of connections is unlimited, so that a request to extend a lease never waits
         # behind the requests of waiters.
         #
-        # We connect to IP addresses, so no DNS resolver is needed. Passing one anyway stops aiohttp
-        # from starting aiodns.
+        # The resolver is never used, because we connect to IP addresses. It is passed only so that
+        # aiohttp does not create its default resolver, which starts aiodns if that is installed.
         super().__init__(
             limit=0,
             keepalive_timeout=_IDLE_TIMEOUT_S,
@@ -117,7 +117,10 @@ class _TrackingConnector(aiohttp.TCPConnector):
             transport.abort()
 
     def __del__(self, _warnings: Any = None) -> None:
-        """Do nothing. After a fork, aiohttp's finalizer would close the parent's connections."""
+        """Disable aiohttp's finalizer.
+
+        In a forked child process, it would close connections that the parent is still using.
+        """
 
 
 class HttpClient:
@@ -173,9 +176,10 @@ class HttpClient:
 
         The `async with` block is entered when the response headers arrive.
 
-        Connecting has a timeout of `state.timeout` seconds. Sending the request and reading the
-        response then have a separate timeout of the same length, or of `reuse_timeout` seconds if
-        the connection was last used by another task. Reading a streaming response has no timeout.
+        Connecting may take up to `state.timeout` seconds. The request and its response may then
+        take another `state.timeout` seconds. If another task used the connection last, a firewall
+        may have dropped it since, so this second limit is `reuse_timeout` seconds instead. A
+        streaming request has no time limit once it is connected.
         """
         connector, task, limit = (
             self._connector,
@@ -186,9 +190,8 @@ class HttpClient:
         def on_connect(transport: asyncio.Transport) -> None:
             previous = connector.users.get(transport)
             state.is_connection_new = previous is None
-            # A connection that was left idle by another task may have been dropped by a firewall,
-            # so use the shorter timeout. A connection that this task has just used is assumed to
-            # work.
+            # If another task used this connection last, it may have been idle long enough for a
+            # firewall to drop it. Use the shorter `reuse_timeout` to detect that sooner.
             if previous is not None and previous.task() is not task:
                 state.timeout = reuse_timeout
             connector.users[transport], state.may_be_sent = state, True

@@ -4,9 +4,9 @@ A waiter is woken when the keys ahead of it have been deleted, or when the watch
 deletion. Being woken does not give a waiter the lock. The waiter must poll etcd to confirm that its
 key is now the oldest, and to extend the key to the lock's full TTL.
 
-A watch event can overtake a poll response, so the response may list a key that the watch has
-already reported as deleted. To handle this, the watcher remembers recent deletions and checks them
-whenever a waiter registers.
+A watch event can arrive before the response to an earlier poll, so the response may list a key that
+the watch has already reported as deleted. The watcher therefore remembers recent deletions, so that
+a waiter does not start waiting for a key that is already gone.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class DeletionWatcher:
         self._reschedule_timeout()
 
     def register(self, contender: EtcdContender, wake: Callable[[], None]) -> None:
-        """Call `wake` once, when `contender` should read the queue again."""
+        """Register a one-time callback that tells `contender` when to recheck the lock's queue."""
         while contender.predecessors and self._is_deleted(contender.predecessors[-1]):
             contender.predecessors.pop()
         if contender.predecessors and (
@@ -89,9 +89,9 @@ class DeletionWatcher:
     def expect_deletion_event(self, entry: LockEntry, seen_revision: int) -> None:
         """Check that the watch still works, after a poll found that `entry` was deleted.
 
-        The watch should report the same deletion. If it receives no message within the request
-        timeout, it is considered broken. `seen_revision` is a revision at which `entry` still
-        existed.
+        `seen_revision` is an etcd revision at which `entry` still existed. If the watch had started
+        by that revision, it should report the deletion too. If it has not done so yet, and no
+        message arrives within the request timeout, the watch is considered broken.
         """
         if seen_revision >= self._start_revision and not self._is_deleted(entry):
             self._start_response_timeout()

@@ -118,7 +118,8 @@ class PostgresBackend(
         try:
             reply = await self._request(call, timeout)
         except NotAllowedError:
-            # The server rolled back the transaction, so this call left nothing to release.
+            # The server denied the request and rolled it back, so this attempt did not acquire the
+            # lock. A release is needed only if an earlier attempt needs one.
             acquisition.needs_release = already_needed_release
             raise
         match reply:
@@ -174,9 +175,9 @@ class PostgresBackend(
             if retry
             else self._request(make_call(), timeout)
         )
-        # If `hand_over()` raised an error, the server may still have reserved the lock for the
-        # ticket, so release that reservation too. The lease must be released first, because as long
-        # as the lease exists, a delayed hand-over request could still create the reservation.
+        # Even if `hand_over()` raised an error, the server may have reserved the lock for another
+        # process, so release that reservation too. Do this after releasing the lease. Until then, a
+        # delayed hand-over request could still create the reservation.
         if acquisition.handed_over is not None:
             await self.release(
                 acquisition.handed_over, timeout=timeout, cooldown_until=cooldown_until, retry=retry
@@ -269,9 +270,9 @@ class PostgresBackend(
         statement, parameters = self.build_guard_statement(lease, adapter.placeholders)
         try:
             row = await adapter.fetch_one(statement, parameters)
-        # Whatever the error, check whether the lease was lost. For example, PostgreSQL raises a
+        # A lost lease can show up as a database error. For example, PostgreSQL raises a
         # serialization failure if another client acquired the lock after the transaction took its
-        # snapshot.
+        # snapshot. Before re-raising any error, check whether the lease was lost.
         except Exception:
             with suppress(TransientError, LockError):
                 if not_owned := await check_ownership():
@@ -339,8 +340,8 @@ class PostgresBackend(
     def is_subscribed(self) -> bool:
         # Behind a connection pooler, there are no notifications, so every waiter polls frequently.
         # If there are more waiters than fit in one batch, their polls delay the waiter whose turn
-        # is next. In that case, report a subscription anyway, because subscribed waiters poll less
-        # often. `HeadWaiterPoller` ensures that the first waiter still polls frequently.
+        # is next. In that case, return True even though there is no subscription, so that the
+        # waiters poll less often. `HeadWaiterPoller` keeps the first waiter polling frequently.
         return self._batcher.is_subscribed or (
             self._batcher.is_pooled and len(self._waiters) > MAX_BATCH_SIZE
         )

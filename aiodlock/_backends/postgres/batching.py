@@ -38,8 +38,8 @@ from .connection import PostgresDatabase, translate_error
 
 MAX_BATCH_SIZE: Final = 100
 # The query `_CANCEL_ABANDONED` cancels procedure calls that are still running after their timeout.
-# It finds them by their SQL text, so `_STATEMENT` includes the timeout as a comment. This stops a
-# client with a short timeout from cancelling the calls of a client with a longer one.
+# A client with a short timeout must not cancel the calls of a client with a longer one, so
+# `_STATEMENT` includes the timeout in a SQL comment, and the query matches the exact SQL text.
 _STATEMENT: Final = "CALL {schema}.aiodlock_v1($1, $2, $3, NULL) /* timeout {timeout_ms} ms */"
 _CANCEL_ABANDONED: Final = """
 SELECT pg_cancel_backend(pid) FROM pg_stat_activity
@@ -136,7 +136,8 @@ class RequestBatcher:
             return [await call.future for call in calls]
         finally:
             timer.cancel()
-            # The loop is closed if this coroutine was abandoned and is being garbage-collected.
+            # This block also runs when an unfinished coroutine is garbage-collected. The loop may
+            # be closed by then, and cancelling a future on a closed loop can raise RuntimeError.
             if not loop.is_closed():
                 for call in calls:
                     call.future.cancel()
@@ -266,10 +267,11 @@ class RequestBatcher:
         is_pooled = not await self._database.has_dedicated_session(connection)
         timeout_ms = min(clock.to_milliseconds(self._request_timeout), _MAX_TIMEOUT_MS)
         statement = _STATEMENT.format(schema=self._database.schema, timeout_ms=timeout_ms)
-        # A server process that is waiting for a standby does not notice when its client
-        # disconnects, so each timed-out request would leave a process behind. On a direct
-        # connection, `statement_timeout` prevents that. Behind a pooler, the setting would leak to
-        # other applications, so cancel the timed-out calls explicitly instead.
+        # While a PostgreSQL process waits for a standby to confirm a commit, it does not notice
+        # that its client has disconnected. Each timed-out request could thus leave a process
+        # running. On a direct connection, set `statement_timeout` to prevent that. A connection
+        # pooler shares sessions, so the setting would also affect other applications. With a
+        # pooler, cancel any earlier calls that have timed out instead.
         if is_pooled:
             with suppress(asyncpg.InsufficientPrivilegeError):
                 await connection.execute(_CANCEL_ABANDONED, statement, timeout_ms)
@@ -308,4 +310,4 @@ class _HedgeBatcher(RequestBatcher):
         self._drop_connection(self._connection)
 
     def _fail_call(self, call: ProcedureCall, error: BaseException) -> None:
-        """Do nothing, because the original request may still succeed."""
+        """Ignore the error, because the call may still succeed on the main connection."""

@@ -59,7 +59,8 @@ class ProcedureCall:
         """Return the call's arguments as one row of the batch.
 
         This method is called just before the batch is sent, when no other request is in flight on
-        the same connection. It is called again if the call is hedged on a second connection.
+        the same connection. It runs again if the reply is slow and the call is resent on a second
+        connection.
         """
         durations = str(self.duration_ms), str(self.secondary_ms)
         return [self.operation, self.key, self.owner, self.holder_slot, *durations, self.payload]
@@ -78,7 +79,7 @@ class ProcedureCall:
 
 
 class AcquisitionCallCounts:
-    """Tracks how many acquire calls got no reply and how many release calls were sent."""
+    """Counts the unanswered acquire requests and the release attempts of one acquisition."""
 
     pending_acquires = 0
     release_count = 0
@@ -112,8 +113,8 @@ class AcquireCall(OwnerScopedCall):
     """A call that acquires a lock.
 
     A call that gets no reply may have been delayed rather than lost, and could reach the server
-    after the client has released the lock. Unanswered calls are therefore counted, so that
-    `ReleaseCall` knows when to store a tombstone.
+    after the client has released the lock. The client therefore counts unanswered calls. If there
+    are any, `ReleaseCall` stores a tombstone, a marker that makes the server reject the late call.
     """
 
     sent_at = 0.0

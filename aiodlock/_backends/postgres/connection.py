@@ -30,12 +30,12 @@ _MISSING_SCHEMA_SQLSTATES: Final = ("42883", "42P01")
 # The SQLSTATE codes for a failed login, an unknown database or schema, a missing privilege, and an
 # invalid setting.
 _DENIED_SQLSTATES: Final = ("28", "3D000", "3F000", "42501", "42704", "22023")
-# Explanations of the errors from a server that is reachable but cannot store locks, by SQLSTATE.
+# Hints for the user, keyed by SQLSTATE, for when the server is reachable but cannot store locks.
 _HINTS: Final = {
     "25006": "connect to the primary, and check that default_transaction_read_only is off",
     "0A000": "aiodlock requires PostgreSQL itself and does not support compatible databases",
 }
-# PgBouncer uses one SQLSTATE for all errors, so only the message distinguishes them.
+# PgBouncer uses one SQLSTATE for all errors, so a rejected login is recognized by its message.
 _POOLER_DENIED_PATTERN: Final = re.compile("authentication failed|no such|unsupported startup")
 _SETTING_ERROR_PATTERN: Final = re.compile("(configuration|startup|value for) parameter")
 # Connection attempts to the hosts in the URL are staggered over this many seconds.
@@ -170,8 +170,9 @@ class PostgresDatabase:
     async def has_dedicated_session(self, connection: Any) -> bool:
         """Return whether `connection` always reaches the same server process.
 
-        A connection pooler reports a fake process ID at login, so this method compares the reported
-        ID with the result of `pg_backend_pid()`.
+        A connection pooler may send each transaction to a different process. Poolers report a fake
+        process ID at login, so this method detects one by comparing that ID with the result of
+        `pg_backend_pid()`. If the URL says that the pooler is in session mode, this returns True.
         """
         pid = connection.get_server_pid()
         return self._url.is_session_pooler or pid == await connection.fetchval(

@@ -46,7 +46,8 @@ async def connect_to_any(
         raise BaseExceptionGroup("all connection attempts failed", errors)
     finally:
         for attempt in attempts:
-            # The loop is closed if this coroutine was abandoned and is being garbage-collected.
+            # This block also runs if the coroutine is garbage-collected before it finishes. By then
+            # the event loop may be closed, and cancelling a task would raise RuntimeError.
             if not attempt.get_loop().is_closed():
                 attempt.cancel()
                 attempt.add_done_callback(_close_losing_connection)
@@ -58,9 +59,10 @@ def _close_losing_connection(attempt: asyncio.Task[Any]) -> None:
 
 
 def _ignore_late_tls_reply(protocol: Any) -> Any:
-    """Make `protocol` ignore the reply to its TLS request once the attempt has been cancelled.
+    """Make `protocol` ignore a TLS reply that arrives after the connection attempt is cancelled.
 
-    Before asyncpg 0.32, that reply makes the event loop log an `InvalidStateError`.
+    While connecting, asyncpg asks the server whether it supports TLS. In asyncpg versions before
+    0.32, a reply that arrives after cancellation makes the event loop log an `InvalidStateError`.
     """
     if (reply := getattr(protocol, "on_data", None)) is not None:
         receive = protocol.data_received

@@ -10,9 +10,9 @@ from . import LOCK_TABLES, build_other_roles_sql
 from .connection import PostgresDatabase
 
 _LONG_TRANSACTION_S: Final = 60
-_FENCE_TABLES: Final = ("aiodlock_fence", "aiodlock_fence_once")  # The default names of `SqlFence`.
-# PUBLIC includes every role. The other roles are those that HTTP APIs such as Supabase, Neon and
-# PostgREST use for requests from the internet.
+_FENCE_TABLES: Final = ("aiodlock_fence", "aiodlock_fence_once")  # `SqlFence`'s default tables.
+# Matches the database roles that untrusted users may have. PUBLIC stands for every role. Supabase,
+# Neon and PostgREST use the other names in the pattern for HTTP requests from the internet.
 _UNTRUSTED_ROLE_PATTERN: Final = re.compile(r"\b(PUBLIC|anon|anonymous|web_anon|authenticated)\b")
 _FACTS_QUERY: Final = """
 SELECT current_setting('server_version') AS version,

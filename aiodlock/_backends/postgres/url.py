@@ -61,7 +61,8 @@ _CHOICES: Final = {
     "sslmode": (*_OPTIONAL_TLS_MODES, "require", "verify-ca", "verify-full"),
     "sslnegotiation": ("postgres", "direct"),
     "channel_binding": ("disable", "prefer", "require"),
-    "gssencmode": ("disable", "prefer"),  # asyncpg cannot encrypt a connection with GSSAPI.
+    # "require" is not allowed, because asyncpg cannot encrypt a connection with GSSAPI.
+    "gssencmode": ("disable", "prefer"),
     "pooler": ("session",),
 }
 # The libpq environment variables that are needed to decide how the connection is secured.
@@ -78,7 +79,7 @@ class PostgresUrl:
 
     Attributes:
         userinfo: The user name and password followed by "@", or an empty string.
-        hosts: Each host with its port, if any. An empty host leaves the choice to asyncpg.
+        hosts: Each host with its port, if any. If a host is empty, asyncpg uses its default host.
         path: The database name with a leading slash, or an empty string.
         options: The query parameters for asyncpg, not encoded.
         tls: The TLS context to use, or None if asyncpg creates one from `options`.
@@ -101,7 +102,8 @@ def parse_postgres_url(text: str) -> PostgresUrl:
     """Parse and validate a URL that `normalize_url()` has returned. Does not connect.
 
     Raises:
-        ValueError: The URL is invalid, or has a security requirement that cannot be met.
+        ValueError: The URL is invalid, or requires a security feature that asyncpg lacks, as in
+            `gssencmode=require`.
     """
     url = parse_url(text, default_port=0, example=_EXAMPLE_URL)
     options = _parse_options(url)
@@ -127,7 +129,8 @@ def parse_postgres_url(text: str) -> PostgresUrl:
 def _parse_options(url: ParsedUrl) -> dict[str, str]:
     options = {"application_name": "aiodlock"}
     for name, value in url.options.items():
-        # Prisma's `schema` option is a single, case-sensitive name, so it must be quoted.
+        # Prisma's URLs name one schema in the `schema` option. Quote the name, or PostgreSQL would
+        # convert it to lowercase and split it at commas.
         if name == "schema":
             options["search_path"] = '"{}"'.format(value.replace('"', '""'))
         elif _ALIASES.get(name, name) in _SUPPORTED_OPTIONS:
@@ -140,9 +143,9 @@ def _parse_options(url: ParsedUrl) -> dict[str, str]:
             )
     if mode := options.get("ssl", "").lower():
         options["ssl"] = {"true": "verify-full", "false": "disable"}.get(mode, mode)
-        # If the URL has both `ssl` and `sslmode`, then `sslmode` takes precedence, as in JDBC. The
-        # exception is `ssl=verify-ca` or `ssl=verify-full`, because overriding these could silently
-        # turn off certificate verification.
+        # If the URL has both `ssl` and `sslmode`, then `sslmode` takes precedence, as in JDBC.
+        # However, overriding `ssl=verify-ca` or `ssl=verify-full` could silently turn off
+        # certificate verification, so raise an error if `sslmode` contradicts either of them.
         is_overridden = options.setdefault("sslmode", options["ssl"]) != options["ssl"]
         if is_overridden and mode.startswith("verify"):
             raise url.make_option_error("ssl", "contradicts 'sslmode'; remove one of them")
@@ -159,9 +162,13 @@ def _parse_options(url: ParsedUrl) -> dict[str, str]:
 def _configure_tls(
     url: ParsedUrl, options: dict[str, str], *, requires_channel_binding: bool
 ) -> TlsContext | None:
-    """Set `sslmode` in `options`, and return a TLS context if asyncpg cannot create it.
+    """Set `sslmode` in `options` to match the URL's other TLS options.
 
-    asyncpg ignores the other TLS options unless `sslmode` makes TLS mandatory.
+    asyncpg ignores those options unless `sslmode` makes TLS mandatory.
+
+    Returns:
+        A TLS context if the server must be verified against the system's certificate authorities.
+        Otherwise None, and asyncpg sets up TLS itself.
     """
     needing_tls: list[str] = [name for name in _TLS_OPTIONS if name in options]
     if options.pop("ssl", "disable") not in _OPTIONAL_TLS_MODES:
@@ -175,10 +182,11 @@ def _configure_tls(
     if "sslkey" in options and not options.get("sslcert", os.environ.get("PGSSLCERT")):
         raise url.make_option_error("sslkey", "can only be used together with 'sslcert'")
     root = options.get("sslrootcert", os.environ.get("PGSSLROOTCERT"))
-    # Verify the server's certificate and host name in two cases. If the URL requires channel
-    # binding, which asyncpg lacks, verification protects against a man-in-the-middle attack
-    # instead. If the system's certificate authorities are trusted, anyone can get a valid
-    # certificate, so only the host name identifies the server.
+    # Verify the server's certificate and host name in two cases:
+    # - The URL requires channel binding, a defense against man-in-the-middle attacks. asyncpg does
+    #   not support channel binding, so use verification to prevent those attacks.
+    # - The client trusts the system's certificate authorities. Anyone can get a certificate from
+    #   them, so the client must check that the certificate was issued for this host.
     if requires_channel_binding or root == "system":
         options["sslmode"] = "verify-full"
     has_default_root = os.path.exists(os.path.expanduser("~/.postgresql/root.crt"))  # noqa: PTH110, PTH111

@@ -1,8 +1,8 @@
-"""Polling that replaces notifications behind a connection pooler.
+"""Poll for released locks when a connection pooler makes notifications unavailable.
 
 Without notifications, a waiter soon backs off to one poll per second. After each release, a
-contended lock could then sit unused for up to a second. To avoid that, the client polls more often
-on behalf of its first waiter for each lock.
+contended lock could then sit unused for up to a second. To avoid that, the client makes its oldest
+waiter for each lock poll more often.
 """
 
 from __future__ import annotations

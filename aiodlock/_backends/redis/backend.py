@@ -89,8 +89,7 @@ class RedisBackend(
     """
 
     # The limit on concurrent requests is higher than the limit on waiters per lock, so that the
-    # waiters for one busy lock cannot hold up the requests for all other locks. Lowering the
-    # request limit would also increase the CPU time per acquisition.
+    # waiters for one busy lock cannot hold up the requests for all other locks.
     acquire_limits = AcquireLimits(requests=1024, waiters_per_lock=1000)
 
     def __init__(
@@ -203,8 +202,8 @@ class RedisBackend(
             if was_notified:
                 self._notified_tokens.discard(token)
             # A failed non-blocking attempt leaves nothing on the server, so it normally needs no
-            # release. A release is needed only if a duplicate request is still in flight, because
-            # that request could acquire the lock later.
+            # release. However, if the request was sent more than once, a copy that is still in
+            # flight could acquire the lock later. Only then is a release needed.
             if waiter_ttl_ms == 0:
                 acquisition.needs_release = bool(
                     acquisition.get_backend_state().pending_connection_ids
@@ -212,8 +211,8 @@ class RedisBackend(
             elif not self._router.has_one_primary:
                 self._subscribe_to_shard_channel(token, call.key)
         elif reply[3] and token in self._waiters and token not in self._notified_tokens:
-            # The lock had already been handed off to this waiter, but no notification arrived. The
-            # Pub/Sub connection may have failed without an error.
+            # The server had already passed the lock to this waiter, but no notification arrived.
+            # Check whether the Pub/Sub connection has failed silently.
             self._subscriber.check_health()
             if subscriber := self._shard_subscribers.get(self._router.get_node_name(call.key)):
                 subscriber.check_health()
@@ -236,9 +235,9 @@ class RedisBackend(
                 on_message=self._wake_waiter,
                 on_lost=self._wake_all_waiters,
             )
-        # The number of subscriptions per node is limited. At the limit, evict an older subscription
-        # only on a waiter's first attempt. Otherwise, waiters would keep evicting each other's
-        # subscriptions every time they poll.
+        # The client subscribes to a limited number of channels on each node. Once the limit is
+        # reached, adding a channel means evicting another. Allow this only the first time a waiter
+        # fails to acquire the lock, or waiters would evict each other's channels on every poll.
         self._shard_subscribers[node].add(
             build_shard_channel(self._prefix, self._client_id, key),
             evict=token not in self._subscribed_tokens,
@@ -290,17 +289,17 @@ class RedisBackend(
                 False, NOT_A_LOCK, self._context.get_or_create_state(acquisition).release_count > 1
             )
         except TransientError:
-            # The caller may still be queued on the server and be granted the lock later, so
-            # remember to release it again. Skip this if no acquire request was sent, because there
-            # is nothing to release. Also skip it if there is a cooldown, which a second release
-            # could end early.
+            # The release failed, so the caller may still be in the server's queue. Record the
+            # failure, so that the release is retried if the server grants the caller the lock.
+            # Skip this if no acquire request was sent, because there is nothing to release. Also
+            # skip it if a cooldown was requested, because the retry would release without one.
             if cooldown_until is None and acquisition.was_sent:
                 self._remember_failed_release(acquisition)
             raise
         self._unconfirmed_releases.pop(acquisition.token, None)
         # A `hand_over` request that got no reply may still have replaced the lease with a hand-over
-        # ticket, so release the ticket too. This must happen after the lease is released.
-        # Otherwise, a delayed `hand_over` request could still create the ticket.
+        # ticket, so release the ticket too. Release it only after the lease, because a delayed
+        # `hand_over` request can create the ticket for as long as the lease exists.
         if acquisition.handed_over is not None:
             await self.release(
                 acquisition.handed_over, timeout=timeout, cooldown_until=cooldown_until, retry=retry
@@ -351,9 +350,9 @@ class RedisBackend(
         self, lease: LeaseRef[AcquisitionState], call: ScriptCall, timeout: float
     ) -> NotOwned | None:
         state = self._context.get_or_create_state(lease.acquisition)
-        # This request ends the lease, but its reply may be lost. Count the request as a release
-        # until the reply arrives. If a later release finds that the lease is gone, the count shows
-        # that this client may have removed the lease itself.
+        # This request ends the lease, just as a release does. If its reply is lost, a later
+        # `release()` finds that the lease is gone, and could wrongly report the lease as lost. To
+        # prevent that, count this request as a release attempt until its reply arrives.
         state.release_count += 1
         try:
             is_owned, current_value = await self._executor.execute(call, timeout, retry=True)
@@ -361,9 +360,9 @@ class RedisBackend(
             return NotOwned(NOT_A_LOCK)
         state.release_count -= 1
         lease.acquisition.handed_over = None
-        # An earlier acquire request is still unanswered, and could acquire the lock again if it
-        # arrives late. Send a release, which leaves a marker (a tombstone) that rejects that
-        # request.
+        # If an earlier acquire request is still unanswered, it could reach the server late and
+        # acquire the lock again. To prevent that, send a release. The release stores a marker (a
+        # tombstone) that makes the server reject the late request.
         if is_owned and state.pending_connection_ids:
             with suppress(TransientError):
                 await self.release(lease.acquisition, timeout=timeout)
@@ -403,8 +402,8 @@ class RedisBackend(
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
         """Run the diagnostic checks, which take at most 15 s plus one request timeout.
 
-        The `timeout` argument is ignored, so that a slow server produces partial results instead of
-        an error.
+        If the server is too slow to finish in that time, return the results collected so far. The
+        `timeout` argument is ignored, because enforcing it would raise an error and discard them.
         """
         from .diagnostics.runner import diagnose
 
@@ -421,16 +420,17 @@ class RedisBackend(
         await self._router.aclose()
 
     def _remember_failed_release(self, acquisition: Acquisition[AcquisitionState]) -> None:
-        """Remember a waiter whose release failed, which may have left it in the server's queue.
+        """Remember an acquisition whose release request failed.
 
-        If the server later grants the lock to that waiter, the client retries the release.
+        The acquisition may still be in the server's queue. If the server later grants it the lock,
+        the client retries the release.
         """
         self._unconfirmed_releases[acquisition.token] = acquisition
         if len(self._unconfirmed_releases) > _MAX_UNCONFIRMED_RELEASES:
             del self._unconfirmed_releases[next(iter(self._unconfirmed_releases))]
 
-    # These callbacks run when a reply or message is read, not in the calling task. Cancelling one
-    # caller therefore cannot prevent another waiter from being woken.
+    # The callbacks below run as soon as a reply or Pub/Sub message is read. A reply therefore wakes
+    # the next waiter even if the task that sent the request has been cancelled.
 
     def _wake_holder_after_release(self, status: int, current_value: str) -> None:
         if status == 0:
@@ -439,10 +439,10 @@ class RedisBackend(
             self._wake_waiter(tokens.parse_owner_token(current_value))
 
     def _wake_holder_if_waiting(self, current_value: str | None) -> None:
-        """Wake the local waiter, if any, that the server reports as the lock's new holder.
+        """Wake the local waiter, if any, that a server reply names as the lock's new holder.
 
-        The waiter is not marked as notified, so that `acquire` can detect the missing Pub/Sub
-        notification and check the subscription.
+        The waiter should also receive a Pub/Sub notification. It is not marked as notified here, so
+        that `acquire` can check the Pub/Sub connection if that notification has not arrived.
         """
         if waiter := self._waiters.get(tokens.parse_owner_token(current_value or "")):
             waiter.wake()
@@ -450,9 +450,11 @@ class RedisBackend(
     def _wake_waiter(self, token: str) -> None:
         """Wake the waiter with owner token `token`, so that it polls the server.
 
-        A notification does not prove that the waiter holds the lock, because any client can publish
-        one. If the token belongs to an acquisition whose release failed, repeat the release
-        instead.
+        Any client can publish a notification, so the waiter must ask the server whether it really
+        holds the lock.
+
+        If the waiter has given up but its release request failed, the server may still have granted
+        it the lock. In that case there is nobody to wake, so retry the release.
         """
         if waiter := self._waiters.get(token):
             self._notified_tokens.add(token)
@@ -469,10 +471,11 @@ class RedisBackend(
             self._wake_waiter(token)
 
     def _on_connection_lost(self) -> None:
-        """Resubscribe and wake all waiters, because the next connection may reach another server.
+        """Renew the Pub/Sub subscription, and wake all waiters so that they poll again.
 
-        On a cluster, the subscription is kept, because cluster nodes forward Pub/Sub messages to
-        each other.
+        The lost connection may be replaced by one to a different server, for example after a
+        failover. The existing subscription would not receive that server's notifications. Redis
+        Cluster needs no new subscription, because its nodes forward Pub/Sub messages to each other.
         """
         if self._subscriber.is_current and self._router.has_one_primary:
             self._background.start(self._subscriber.resubscribe(), "resubscribing")

@@ -66,9 +66,9 @@ class ExtendCall(ScriptCall):
             return
         for position, index in enumerate(self._sent_indexes[connection_id]):
             is_owned, result = reply[2 * position : 2 * position + 2]
-            # A proxy may route the whole batch by its first key, so the other keys can wrongly
-            # appear to be missing. Ignore a "not held" result from a batch, so that the lease is
-            # checked again individually.
+            # A Redis proxy may send the whole batch to the server that has the first key. Keys on
+            # other servers then appear to be missing. If a batch reports a lease as not held,
+            # ignore that result, so that the lease is checked again in a separate request.
             if is_owned or len(self._leases) == 1:
                 self.results[index] = is_owned, result
 
@@ -87,7 +87,11 @@ class ExtendBatcher:
     async def extend(
         self, leases: Sequence[LeaseRef[AcquisitionState]], ttl_ms: int, timeout: float
     ) -> list[tuple[int, Any] | LockError | TransientError]:
-        """Return `(1, remaining ms)`, `(0, current value)` or an error for each lease."""
+        """Extend the leases, and return one result for each.
+
+        A result is `(1, remaining ms)` if the lease was extended, `(0, value of the lock key)` if
+        the lease no longer holds the lock, or an exception if the request failed.
+        """
         is_shared = any(lease.acquisition.is_shared for lease in leases)
         if len(leases) > 1 and is_shared:
             return await self._extend_individually(leases, ttl_ms, timeout)
@@ -101,8 +105,8 @@ class ExtendBatcher:
         except (LockError, TransientError) as failure:
             error = failure
         results: dict[int, tuple[int, Any] | LockError | TransientError] = {**call.results}
-        # An error on one key must not cause the other leases to be lost. If a lease has no result
-        # yet, extend it in a separate call.
+        # An error on one key can fail the whole batch. To avoid losing the other leases, send a
+        # separate call for each lease that has no result yet.
         cause = None if error is None else error.__cause__
         if len(leases) > 1 and (error is None or isinstance(cause, ResponseError)):
             if isinstance(cause, ClusterCrossSlotError):

@@ -52,8 +52,8 @@ SHARED_DISCARD: Final = LuaScript("shared_discard")
 # must then repeat the call.
 CLEANUP_INCOMPLETE: Final = -2
 
-# An acquire or release request contains the key count (1 item), the keys (4) and the script's
-# arguments (4). A request for a shared lock has one more key.
+# An acquire or release request contains the number of keys, followed by four keys and four script
+# arguments. A request for a shared lock has one more key.
 _BASE_ARG_COUNT: Final = 1 + 4 + 4
 _REFUSAL_TYPES: Final = (int, bytes, int, int, int)
 _PACKED_FLAGS: Final = {False: pack_bulk("0"), True: pack_bulk("1")}
@@ -94,8 +94,8 @@ class ClientContext:
         on_holder_seen: Called with the value of the lock key when an attempt to acquire the lock is
             refused.
         on_release: Called with `(status, holder)` when the reply to a release reports who holds the
-            lock. `holder` is a lock value or an owner token. `status` is nonzero if this release
-            granted the lock to `holder`, or 0 if `holder` already had it.
+            lock. `holder` is the value of the lock key, or the holder's owner token. `status` is
+            nonzero if this release granted the lock to `holder`, or 0 if `holder` already had it.
     """
 
     def __init__(
@@ -134,9 +134,9 @@ class AcquireCall(ScriptCall):
     """Acquires a lock or joins its queue.
 
     The call is safe to repeat. However, a request that is delayed in the network could acquire the
-    lock after the caller has released it. The call therefore records which connections have an
-    unanswered request. The release call uses that record to decide whether to leave a marker (a
-    tombstone) that makes the server reject the late request.
+    lock again after the caller has released it. To prevent that, the release can leave a marker (a
+    tombstone) that makes the server reject the late request. This call records which connections
+    have an unanswered request, so that the release can tell whether a tombstone is needed.
     """
 
     acquires_lock = True
@@ -154,8 +154,9 @@ class AcquireCall(ScriptCall):
         self._packed_args = (
             state.packed_args + _pack_ttls(ttl_ms, waiter_ttl_ms) + context.packed_channel_prefix
         )
-        # Never duplicate a waiter's request on a second connection, because its requests must reach
-        # the server in order. If a request is lost, the waiter's next poll serves as the retry.
+        # Hedging resends a slow request on a second connection. Allow it only if the caller does
+        # not join the queue, because a waiter's requests must reach the server in order. If a
+        # waiter's request is lost, its next poll serves as the retry.
         self.can_hedge = waiter_ttl_ms == 0
         self.can_reconnect = not acquisition.was_sent
         self.sent_at = 0.0
@@ -240,8 +241,8 @@ class ReleaseCall(ScriptCall):
         return SimpleScriptCall(DISCARD, self.name, [self.key], self.acquisition.token)
 
     def is_hedged_reply_final(self, reply: Any) -> bool:
-        # Only status 1 (released) is final. With any other status, the lock may have been released
-        # by the original request, whose reply has not arrived yet.
+        # Status 1 means that the duplicate (hedged) request released the lock. Any other status may
+        # mean that the original request released it first, so wait for the original's reply.
         return bool(reply[0] == 1)
 
     def on_sent(self, connection_id: int) -> None:
@@ -273,8 +274,8 @@ class SharedReleaseCall(ReleaseCall):
     def parse_reply(self, reply: list[Any]) -> ReleaseResult:
         """Return whether the caller's lease was released.
 
-        The result does not report other holders. A read-write lock or semaphore can have many
-        holders, so their presence does not mean that the caller lost its lease.
+        For an exclusive lock, the result's `value` shows whether another holder has taken over. A
+        read-write lock or semaphore can have many holders at once, so here `value` is always None.
         """
         return ReleaseResult(reply[0] == 1, None, self._state.release_count > 1)
 
@@ -320,7 +321,7 @@ class ReleaseWithCooldownCall(ReleaseCall):
 def get_release_call_factory(
     *, is_shared: bool, cooldown_until: float | None
 ) -> Callable[..., ReleaseCall]:
-    """Return the constructor for the right kind of release call.
+    """Return the constructor of the call that releases a shared or an exclusive lock.
 
     If `cooldown_until` is already in the past, the lock is released without a cooldown.
     """
@@ -432,8 +433,8 @@ class SharedExtendCall(_SharedHolderCall):
 class SharedConfirmCall(_SharedHolderCall):
     """Confirms and extends a lease on a shared lock on one quorum node.
 
-    Like `ConfirmCall`, this stores the quorum's fencing token. If the lease was downgraded, it also
-    marks the holder as a reader.
+    Like `ConfirmCall`, this call stores the fencing token that the quorum agreed on. If a write
+    lease has been downgraded to a read lease, the call also marks the holder as a reader.
     """
 
     can_hedge = False
@@ -456,7 +457,7 @@ STORE_RESULT: Final = LuaScript("store_result", min_reply_length=2)
 
 
 class _ExtraArgAcquireCall(AcquireCall):
-    """An acquire call with one additional key or argument."""
+    """Base class for acquire calls whose script takes one more key or argument than usual."""
 
     def encode_args(self, connection_id: int) -> tuple[int, bytes]:
         count, packed = super().encode_args(connection_id)
@@ -464,7 +465,7 @@ class _ExtraArgAcquireCall(AcquireCall):
 
 
 class AdoptCall(_ExtraArgAcquireCall):
-    """Takes over a lease that its previous holder handed over, using the hand-over ticket."""
+    """Uses a hand-over ticket to take over a lease from its previous holder."""
 
     _acquisition: TicketAcquisition[AcquisitionState]
 

@@ -72,8 +72,8 @@ def check_cluster_support() -> None:
     Raises:
         RuntimeError: redis-py is too old, or lacks an undocumented attribute that aiodlock uses.
     """
-    # When the slot map is refreshed, a node that has just failed must be asked last. redis-py
-    # supports this only from version 8.0.
+    # After a node fails, aiodlock reloads the cluster's slot map and tells redis-py to try the
+    # other nodes first. That option (`last_failed_node_name`) requires redis-py 8.0 or later.
     if int(redis.__version__.split(".")[0]) < 8:
         raise RuntimeError(
             f"Redis Cluster requires redis-py 8.0 or newer, found {redis.__version__}. "
@@ -107,9 +107,9 @@ def prefer_open_connections(pool: object) -> None:
 def check_resp3_support(client: Redis | RedisCluster) -> None:
     """Check that `client` can distinguish RESP3 push messages from replies.
 
-    Another Redis user can send push messages to this client with CLIENT TRACKING. If redis-py
-    mistook a push message for a reply, every later request would get the reply to the request
-    before it. Checking the format of each reply would not be enough to detect that.
+    Another client can use CLIENT TRACKING to make Redis send push messages to this client. If
+    redis-py mistook a push message for a reply, every later request would get the reply to the
+    request before it. Those replies could look valid, so the error could go unnoticed.
 
     Raises:
         ValueError: The client uses RESP3, and redis-py is older than 6.2.

@@ -102,9 +102,9 @@ class _RestoreCall(SimpleScriptCall):
     """A call to `grace_restore.lua`.
 
     If this request is delayed in the network, it could restore the lease after the holder has
-    released it. The call therefore records which connections have an unanswered request. If there
-    are any, the release leaves a marker (a tombstone) that makes the server reject the late
-    request.
+    released it. The call therefore tracks whether the request has been answered. If the holder
+    releases the lease while the request is unanswered, the release stores a marker (a tombstone)
+    that makes the server reject the request when it arrives.
     """
 
     can_hedge = False
@@ -170,9 +170,10 @@ class GraceBackend(RedisBackend):
         waiter_ttl_ms: int,
         timeout: float,
     ) -> Granted | Refused:
-        # A release reserves the lock for the next waiter, with a fencing token, until that waiter's
-        # queue entry expires. If a replicated reservation outlasted the grace period, the waiter
-        # could claim a lower token than one that the previous primary issued in the meantime.
+        # A release reserves the lock and a fencing token for the next waiter, until that waiter's
+        # queue entry expires. After a failover, the new primary may still have this reservation
+        # even though the old primary went on to issue higher tokens. Make queue entries expire
+        # within the grace period, so that the waiter cannot claim the outdated token.
         waiter_ttl_ms = min(waiter_ttl_ms, self._grace_ms)
         try:
             result = await super().acquire(
@@ -265,9 +266,9 @@ class GraceBackend(RedisBackend):
                 return not_owned
         except (LockError, TransientError) as error:
             return error
-        # The restored lease still has its old deadline, so extend it with a normal request. Unlike
-        # the restore script, the extend script checks that no client can still be using the
-        # previous primary (see `grace_before_extend.lua`).
+        # Restoring a lease does not move its deadline. A later deadline is safe only once no client
+        # can still be using the previous primary, so send a normal extend request, which checks
+        # that condition (see `grace_before_extend.lua`).
         (result,) = await super().extend([lease], ttl_ms=ttl_ms, timeout=deadline - clock.now())
         return result
 
@@ -287,15 +288,16 @@ class GraceBackend(RedisBackend):
         lease, state.lease = state.lease, None
         if result.removed or lease is None or lease.deadline <= clock.now():
             return result
-        # Another value in the lock's key means that the lease was lost, unless that value is an
-        # earlier holder's. `grace_restore.lua` applies the same rule.
+        # If the lock key belongs to a later holder or to another application, the lease was lost.
+        # An earlier holder (one with a smaller fencing token) does not count, because a lagging
+        # replica can still have that holder's value after a failover.
         if result.value is not None:
             stored = tokens.parse_lock_value(result.value)
             if stored is None or stored.fencing_token >= tokens.parse_fencing_token(lease.value):
                 return result
-        # The server did not have the lease, although the lease has not expired. During a grace
-        # period, this is expected: the server lost the lease in a failover or restart, and the
-        # holder had not restored it yet. No one else can have acquired the lock, so the release
+        # The lease has not expired, but the server has no record of it. This happens if the server
+        # lost the lease in a failover or restart, and the holder has not restored it yet. If the
+        # grace period is still in effect, no one else can have acquired the lock, so the release
         # counts as successful.
         status = await self._fetch_status(acquisition, deadline - clock.now(), retry=retry)
         was_valid = bool(status.may_restore)
@@ -368,9 +370,10 @@ class GraceBackend(RedisBackend):
         if not status.may_restore or not is_wanted() or lease.deadline <= clock.now():
             return False
         if acquisition.is_copy:
-            # This backend runs in the background thread of `max_stall`, but the event loop's
-            # backend will release the lease. That backend would not know about a restore request
-            # sent from here, so a delayed request could restore the lease after the release.
+            # The event loop is blocked, and the `max_stall` thread is extending the lease through
+            # its own backend. Do not restore the lease from this thread. The event loop would not
+            # know about the request, so it could not stop a delayed one from restoring the lease
+            # after the lease has been released.
             raise TransientError(
                 "the server lost the lease in a failover or restart, and the lease cannot be "
                 "restored while the event loop is blocked"
@@ -400,10 +403,10 @@ class GraceBackend(RedisBackend):
     ) -> bool:
         """Write `value` to the lock key, and make the key expire at `expires_at`.
 
-        The server rejects the request if it arrives after `deadline`. Both times are on the local
-        clock. To convert `deadline` to the server's clock, this method adds the remaining time to
-        the server time in `status`. That server time is slightly out of date, so the converted
-        deadline can be early but never late.
+        `expires_at` and `deadline` are on the local clock. The server rejects a request that
+        arrives after `deadline`, so it needs that deadline on its own clock. This method takes the
+        server time in `status` and adds the time left until `deadline`. Because `status` was read
+        a moment ago, the result can be early but never late.
         """
         now = clock.now()
         timeout = min(deadline - now, _MAX_RESTORE_DELAY_S)
@@ -423,7 +426,7 @@ class GraceBackend(RedisBackend):
         return bool(outcome == _RESTORED)
 
 
-# The results are cached because the arguments rarely change, and each request needs them.
+# The next two functions are cached because they run for every request, usually with the same input.
 @functools.lru_cache(maxsize=128)
 def _pack_incremented(number: bytes) -> bytes:
     return pack_bulk(str(int(number) + 1))

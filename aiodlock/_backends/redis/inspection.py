@@ -134,8 +134,8 @@ def _merge_holder_records(
 
     The merged TTL is how long a majority of the nodes will still have the lease.
     """
-    # The nodes can disagree about the fencing token, so use the most common one. A node on which
-    # the lease was just restored has its own token until the client sends it the quorum's.
+    # When the client restores a lease on a node that lost it, that node has a different fencing
+    # token until the client sends it the correct one. Use the token that the most nodes report.
     fencing_token, node_count = Counter(record.fencing_token for record in records).most_common(1)[
         0
     ]
@@ -188,7 +188,7 @@ async def scan_names(
     `timeout` is the time limit in seconds for each request, not for the whole scan.
 
     Raises:
-        TransientError: The server, or at least half of the servers, could not be scanned.
+        TransientError: At least half of `servers` could not be scanned.
         NotAllowedError: A server denied the login or the command.
     """
     scan = _NameScan(prefix, pattern, limit, timeout)

@@ -29,7 +29,7 @@ _TAG_MASKS: Final = (
 def _combine_masks(masks: tuple[int, ...]) -> list[int]:
     """Return the XOR of every subset of `masks`.
 
-    The item at index `n` includes `masks[i]` if bit `i` of `n` is set.
+    Item `n` of the result is the XOR of each `masks[i]` for which bit `i` of `n` is set.
     """
     table = [0]
     for mask in masks:
@@ -83,10 +83,10 @@ def _build_counter_key(prefix: str, hash_tag: str) -> str:
 def _compute_hash_tag(slot: int) -> str:
     """Return a string of 6 octal digits that Redis Cluster hashes to `slot`.
 
-    Redis computes the slot as the low 14 bits of the tag's CRC-16. Flipping a given set of bits in
-    the tag always flips the same bits in its CRC. This function therefore needs no search: it
-    starts from the tag for slot 0, and applies one precomputed XOR mask for the low 7 bits of
-    `slot` and another for the high 7 bits.
+    A tag's slot is the low 14 bits of its CRC-16. For each of those bits, there is a precomputed
+    mask that flips only that bit of the slot when it is XORed with any tag. This function starts
+    from the tag for slot 0, and applies the mask for each bit that is set in `slot`. The masks are
+    combined in advance into two tables, one for the low 7 bits and one for the high 7 bits.
     """
     return f"{_TAG_OF_SLOT_ZERO ^ _LOW_BITS_MASKS[slot % 128] ^ _HIGH_BITS_MASKS[slot // 128]:06o}"
 
@@ -107,7 +107,7 @@ def build_marker_key(prefix: str) -> str:
 
 
 def build_revoked_key(lock_key: str, owner_token: str) -> str:
-    """Return the key that prevents a lease from being restored after a failover."""
+    """Return the key that marks a lease as force-released, so that it cannot be restored."""
     return f"{lock_key}:revoked:{owner_token}"
 
 
@@ -139,8 +139,8 @@ def parse_lock_name(key: str, prefix: str) -> str | None:
     escaped = lock_key.removeprefix(prefix)[1:-1]
     name = re.sub("%(7B|7D|25)", lambda escape: chr(int(escape[1], 16)), escaped)
     try:
-        # Rebuild the key from the name and compare the two. This rejects keys such as `{a}b}` and
-        # `{100%}`, which aiodlock would never create.
+        # Check that the name maps back to the same key. This rejects keys such as `{a}b}` and
+        # `{100%}`, which aiodlock never creates because it escapes `}` and `%` in names.
         return name if build_keys(prefix, validate_name(name)).lock == lock_key else None
     except ValueError:
         return None

@@ -215,10 +215,10 @@ def _parse_options(
 
     Args:
         url: The whole URL, for error messages.
-        query: The parameters to convert, without `prefix`.
-        scheme: The redis-py scheme that selects the type of connection.
-        topology: The topology of the whole URL.
-        prefix: The prefix that the parameters have in the URL.
+        query: The parameters to convert, with `prefix` removed from their names.
+        scheme: The type of connection: "redis", "rediss" (TLS) or "unix".
+        topology: The kind of deployment that the URL refers to, such as "cluster".
+        prefix: "sentinel_" if the parameters are for connections to the Sentinels, else empty.
     """
     query = {name: value for name, value in query.items() if name != "ssl"}
     if "ssl_cert_reqs" in query:  # Celery writes CERT_NONE where redis-py expects "none".

@@ -50,7 +50,7 @@ _T = TypeVar("_T")
 _CLEANUP_INTERVAL_S: Final = 2.0
 _IDLE_TIMEOUT_S: Final = 10.0
 # Operations that have no TTL, such as inspecting a lock, can use any open session. If no session is
-# open, they open a session for this TTL.
+# open, they open the session that a lock with this TTL would use.
 _DEFAULT_TTL_MS: Final = 30_000
 
 
@@ -59,7 +59,8 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
     # replies. If that connection is lost, every waiter that set a watch is woken.
     is_subscribed = True
     max_extend_batch = 100
-    # Each waiter reads the names of all other waiters when it joins a queue, so keep queues short.
+    # Joining a long queue is expensive, because the new waiter reads the names of all znodes in it.
+    # Limit the number of waiters that one client adds to each queue.
     acquire_limits = AcquireLimits(requests=100, waiters_per_lock=100)
 
     def __init__(
@@ -137,12 +138,13 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             and cooldown_until > clock.now()
             and contender.queue is not None
         ):
-            # ZooKeeper does not support `hold_at_least`, but `LockClient.run` still requests a
-            # cooldown to delay the retry of a failed job. Keep the znode until that cooldown ends.
+            # Users cannot request a cooldown (`hold_at_least`) on ZooKeeper, but `LockClient.run`
+            # requests one internally to delay the retry of a failed job. Keep the znode until the
+            # cooldown ends, so that the lock stays unavailable.
             contender.expire_at(cooldown_until)
             return ReleaseResult(True, None, False)
-        # If the release has not succeeded within `timeout`, the contender keeps trying to delete
-        # the znode in the background.
+        # The release below may fail, so set a timer as a fallback. If the lock's znode still exists
+        # after `timeout` seconds, a background task tries to delete it until it succeeds.
         contender.expire_at(clock.now() + timeout)
         if retry:
             return await self._request_with_retry(acquisition.name, contender.release, timeout)
@@ -225,7 +227,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             self._cleanup_timer.cancel()
         self._drop_idle_queues(listed_before=math.inf)
         # Closing a session deletes its znodes, which would free locks that tasks are still using.
-        # If a session still has such locks, let it expire instead.
+        # If a session has such locks, do not close it. Leave it to expire on the server.
         queues = self._queues.values()
         holding_sessions = {
             queue.session
@@ -251,8 +253,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
                 f"{protocol.PATH_RULES}",
                 name=name,
             )
-        # Each segment of this path becomes a permanent znode. If a segment were named like a
-        # holder's znode, a lock on that segment's parent would appear to be held forever.
+        # Each segment of this path becomes a permanent znode, so no segment may be named like a
+        # holder's znode. For example, creating "/a/b-lock-0000000001" would make the lock at "/a"
+        # appear to be held forever.
         if segment := next(filter(parse_znode, path.split("/")), None):
             raise NotAllowedError(
                 f"The path of lock {name!r} contains {segment!r}, which would be mistaken for a "
@@ -374,8 +377,8 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
     async def _delete_orphaned_znodes(self, session: ZooKeeperSession) -> None:
         """Delete the session's znodes that do not belong to any current acquisition.
 
-        This does not reset the session's idle time, because closing an idle session deletes those
-        znodes anyway.
+        This cleanup does not count as using the session, so it does not keep an idle session open.
+        If the session is closed before the cleanup succeeds, the server deletes the znodes itself.
         """
         if (future := session.send_if_connected(protocol.GET_EPHEMERALS)) and (
             reply := await future
@@ -394,8 +397,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         for key, queue in tuple(self._queues.items()):
             if not queue.contenders and queue.listed_at < listed_before:
                 del self._queues[key]
-                # Delete the lock's parent znode if it is empty. The server also deletes empty
-                # container znodes such as this one, but at most 10,000 per minute.
+                # Delete the lock's parent znode if it is empty. The server would eventually delete
+                # it, but removes at most 10,000 empty container znodes per minute, so they could
+                # pile up.
                 if not queue.is_persistent and (queue.container_exists or not queue.znodes):
                     queue.session.send_if_connected(protocol.pack_delete(queue.path))
 

@@ -6,9 +6,9 @@ the session therefore expires and its locks are freed, just as a lease would exp
 
 A reply to a ping does not prove that the leader knows about the ping, because the client may be
 connected to a follower. A follower answers pings even when it is cut off from the leader, and it
-reports active sessions to the leader only twice per tick (the server's `tickTime`). To confirm that
-the leader has seen a ping, the client therefore needs a successful write that was sent at least
-half a tick after the ping.
+reports active sessions to the leader only twice per tick (the server's `tickTime`). A write, in
+contrast, succeeds only if it reaches the leader. The client therefore treats a ping as confirmed
+only after a successful write, which must have been sent at least half a tick after the ping.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ from . import protocol
 from .protocol import RequestDeniedError, ZooKeeperConnection
 
 # A lease must end before its ZooKeeper session can expire, so its TTL may be at most 2/3 of the
-# session timeout. The rest of the timeout is a safety margin with two parts:
+# session timeout. The remaining 1/3 is a safety margin with two parts:
 #
-# - 1/12 covers the interval between pings.
-# - 1/4 covers the time that a ping takes to reach the ZooKeeper leader. This takes at most half of
-#   the server's `tickTime`, and a session timeout is at least twice `tickTime`.
+# - 1/12 of the timeout covers the interval between pings.
+# - 1/4 of the timeout covers the delay before a ping reaches the ZooKeeper leader. That delay is at
+#   most half of the server's `tickTime`, and a session timeout is at least twice `tickTime`.
 _PING_LAG_RATIO, _LEASE_RATIO = 1 / 4, 2 / 3
-# If the server limits the session timeout to its `maxSessionTimeout`, a smaller safety margin is
-# enough, because that timeout is much longer than `tickTime`. In that case, 1/8 of the timeout
-# covers the time that a ping takes to reach the leader, and a lease's TTL may be up to 3/4 of it.
+# If the client requests too long a session timeout, the server grants `maxSessionTimeout` instead.
+# That timeout is much longer than `tickTime`, so 1/8 of it is enough for a ping to reach the
+# leader. A lease's TTL may then be up to 3/4 of the session timeout.
 _CAPPED_PING_LAG_RATIO, _CAPPED_LEASE_RATIO = 1 / 8, 3 / 4
 _PINGS_PER_TIMEOUT: Final = 16
 _MAX_TIMEOUT_MS: Final = 0x7FFFFFFF
@@ -69,8 +69,9 @@ class ZooKeeperSession:
         self._requested_timeout_ms = round(ttl_s * 1000 / _LEASE_RATIO)
         self._request_timeout = request_timeout
         self._reply_timeout = ReplyTimeout(request_timeout)
-        # The most recent logins. ZooKeeper treats each password as a separate user, so after the
-        # password has changed, the session needs the old one to access the znodes that it created.
+        # The most recent `(user, password)` pairs. When the password changes, ZooKeeper treats the
+        # new pair as a different user. The session therefore also logs in with the old pairs, so
+        # that it can still access the znodes that it created before the change.
         self._logins: deque[tuple[str, str]] = deque(maxlen=_MAX_LOGINS)
         self.servers = AddressRotation(random.sample(url.endpoints, len(url.endpoints)))
         self._credentials = bytes(8) + protocol.pack_fields(bytes(16))  # Session ID and password.
@@ -101,8 +102,9 @@ class ZooKeeperSession:
     def compute_deadline(self, ttl_ms: int) -> float:
         """Return the deadline of a lease, assuming that a write sent now succeeds.
 
-        The deadline is normally `ttl_ms` from now. It is earlier only if the event loop was blocked
-        and missed pings, because the session could then expire sooner.
+        The deadline is normally `ttl_ms` from now. However, a lease cannot outlast its session. If
+        a blocked event loop kept the client from sending pings, the session may expire before the
+        TTL does, so the deadline is earlier.
         """
         now = clock.now()
         ratio = _CAPPED_PING_LAG_RATIO if self.is_timeout_capped else _PING_LAG_RATIO
@@ -121,9 +123,9 @@ class ZooKeeperSession:
             RequestDeniedError: Every server rejected the client.
         """
         self.last_used_at = clock.now()
-        # If pings were missed, the session may be close to expiring, and a new lease would end
-        # before the next ping is confirmed. Reconnect in that case, because a handshake renews the
-        # session on the leader immediately.
+        # If pings were missed, the session may be close to expiring. A lease cannot outlast its
+        # session, so a new lease could end too soon. Reconnect in that case. Unlike a ping,
+        # the connection handshake renews the session on the ZooKeeper leader immediately.
         remaining_ms = (self.compute_deadline(self.timeout_ms) - self.last_used_at) * 1000
         if self._connection is not None and remaining_ms < self.max_ttl_ms / 2:
             self._connection.abort("too many pings were missed")
@@ -243,7 +245,11 @@ class ZooKeeperSession:
 
     @property
     def _read_timeout_s(self) -> float:
-        """How long to wait for a reply, leaving time to resume the session on another server."""
+        """How long to wait for a reply, in seconds.
+
+        This is at most a fifth of the session timeout. If the server stops responding, the client
+        then still has time to connect to another server before the session expires.
+        """
         return min(self._request_timeout, self.timeout_ms / 5000 or self._request_timeout)
 
     async def _connect_to_server(self, server: ServerAddress, timeout_s: float) -> None:
@@ -274,10 +280,10 @@ class ZooKeeperSession:
                 connection.abort("the connection was closed")
 
     async def _handshake(self, connection: ZooKeeperConnection) -> None:
-        # Other ZooKeeper clients send the last transaction ID (zxid) that they saw. A server that
-        # has lost its data never reaches that ID, so it rejects those clients indefinitely. We send
-        # zero instead, and follow the handshake with a sync request to make sure that the server is
-        # up to date.
+        # Other ZooKeeper clients send the last transaction ID (zxid) that they saw, and a server
+        # rejects them if its own zxid is lower. A server that has lost its data restarts its zxid
+        # from zero, so it can reject those clients indefinitely. We send zero instead, and follow
+        # the handshake with a sync request to make sure that the server is up to date.
         sent_at, requested_ms = clock.now(), min(self._requested_timeout_ms, _MAX_TIMEOUT_MS)
         connect_request = (
             struct.pack(">iqi", 0, 0, self.timeout_ms or requested_ms) + self._credentials + b"\0"
@@ -292,8 +298,8 @@ class ZooKeeperSession:
             reply.read_bytes(reply.read_int())
         )
         self.timeout_ms = min(timeout_ms, self.timeout_ms or timeout_ms)
-        # A successful handshake proves that the ZooKeeper leader has heard from this session, so
-        # the earlier pings no longer need to be confirmed.
+        # Pings are recorded only to work out when the ZooKeeper leader last heard from this
+        # session. A successful handshake always reaches the leader, so discard the older pings.
         self._confirmed_at = sent_at
         self._pings.clear()
 

@@ -6,9 +6,9 @@ clock, which every poll or extension moves forward. When that time is reached, t
 the znode, and retries until the server confirms the deletion.
 
 If a create or delete request gets no response, the contender does not know whether its znode
-exists. It sets `is_in_doubt`, and its next operation searches the queue for the znode. That search
-is not always final. A server that was frozen can still apply the request later, if the client has
-reconnected to that server in the meantime. Two rules make that safe:
+exists. It sets `is_in_doubt`, and its next operation searches the queue for the znode. However, the
+request can still take effect after that search. This can happen if the server that received the
+request was frozen, and the client has since reconnected to it. Two rules make a late request safe:
 
 - Once a delete request has been sent for a znode, that znode is never used to acquire the lock.
 - Every create request uses a different name. If a delayed request creates a znode, the backend can
@@ -30,9 +30,9 @@ from .lock_queue import SEQUENCE_MARKER, LockQueue, LockZnode, parse_znode
 from .protocol import RequestDeniedError, ZooKeeperConnection
 
 _RETRY_DELAY_S: Final = 0.5
-# ZooKeeper's sequence numbers overflow at 2**31. If a new znode has a number above this limit, the
-# client deletes that znode immediately, so the queue eventually empties. The lock's parent znode is
-# then recreated, which resets the numbers.
+# ZooKeeper's sequence numbers overflow at 2**31. If a client's new znode gets a number above
+# `_MAX_SEQUENCE`, the client deletes the znode instead of waiting in the queue. Once the queue is
+# empty, the lock's parent znode is deleted and recreated, which resets the numbers.
 _MAX_SEQUENCE: Final = 2_000_000_000
 
 
@@ -74,8 +74,8 @@ class ZooKeeperContender:
     def poll_from_cache(self, waiter_ttl_ms: int) -> Refused | None:
         """Return a waiter's status from the cached queue, or None if the server must be asked.
 
-        The cached copy is used only if it is recent and the znode ahead of this waiter is being
-        watched. This mainly saves requests when the queue is long.
+        The cached queue is used only if it is recent and this waiter is already watching the znode
+        directly ahead of it.
         """
         queue, znode = self.queue, self._znode
         if queue is None or znode is None or self._predecessor is None or queue.is_stale:
@@ -123,7 +123,7 @@ class ZooKeeperContender:
         deadline = queue.session.compute_deadline(ttl_ms)
         if await connection.request(_pack_touch(queue, znode.name)) is None:
             return NotOwned(await _fetch_holder(queue, connection))
-        # The client's expiry timer fired during the request and has started to delete the znode.
+        # If the lease expired during the request, the client has started to delete the znode.
         if self._znode is None:
             return NotOwned(None)
         if not self.is_abandoned:
@@ -132,8 +132,8 @@ class ZooKeeperContender:
 
     async def release(self) -> ReleaseResult:
         queue = self.queue
-        # There is no znode. Return without taking the mutex, which may be held by an acquire
-        # attempt that is still connecting.
+        # A contender that is not in a queue has no znode to delete. Return without taking the
+        # mutex, which may be held by an acquire attempt that is still connecting.
         if queue is None:
             return ReleaseResult(False, None, self._delete_was_sent)
         async with self._mutex:
@@ -190,8 +190,9 @@ class ZooKeeperContender:
                 await self._find_znode_after_lost_reply(queue, connection)
                 continue
             if self._znode is None and not may_wait:
-                # Check the queue before creating a znode. Otherwise, the short-lived znodes of many
-                # non-blocking attempts would block each other.
+                # A non-blocking attempt creates a znode only if the queue is empty. Otherwise,
+                # failed attempts would leave znodes in the queue for a moment, and those could make
+                # other attempts fail even after the lock has been released.
                 connection.request(protocol.SYNC)
                 await queue.refresh(connection)
                 if queue.znodes:
@@ -215,10 +216,11 @@ class ZooKeeperContender:
     async def _create_or_verify_znode(
         self, queue: LockQueue, connection: ZooKeeperConnection, ttl_ms: int
     ) -> int | None:
-        """Create the znode or check that it still exists, and update the cached `queue`.
+        """Create our znode or check that it still exists, and update the cached `queue`.
 
         Returns:
-            The fencing token if a write has confirmed that the znode exists, otherwise None.
+            The fencing token if the znode exists. None if it does not exist, or if the check was
+            skipped because we are still waiting for the znode ahead of ours.
         """
         if self._znode is None:
             return await self._create_znode(queue, connection, ttl_ms)
@@ -319,10 +321,10 @@ class ZooKeeperContender:
     async def _find_znode_after_lost_reply(
         self, queue: LockQueue, connection: ZooKeeperConnection
     ) -> None:
-        # The request that got no reply may still be on its way from another server to the leader.
-        # The leader handles writes in order, so send a write before listing the queue, to make the
-        # listing wait for earlier writes. This write targets a znode that does not exist, so it
-        # fails harmlessly, but the leader still puts it in order.
+        # The request that got no reply may not have been applied yet, so listing the queue now
+        # could miss its effect. ZooKeeper applies writes in order, so send a dummy write first,
+        # which makes the listing wait for earlier writes. The dummy write changes nothing, because
+        # it targets a znode that does not exist.
         connection.request(_pack_touch(queue, self.znode_prefix))
         await queue.refresh(connection)
         self._znode = next(filter(self._is_own_znode, queue.znodes), None)

@@ -1,14 +1,12 @@
 """A cached copy of one lock's queue, shared by the tasks that use one session.
 
 Each lock is stored as a parent znode. Each holder or waiter creates an ephemeral sequential child
-of it, named `<owner token>|<ttl in ms>|<attempt>-lock-<sequence number>`. The names of Curator's
-znodes end in the same way, which lets both libraries share a queue. The queue also includes kazoo's
-znodes.
+of it, named `<owner token>|<ttl in ms>|<attempt>-lock-<sequence number>`. Children created by the
+Curator and kazoo libraries also end in a sequence number, and count as part of the same queue.
 
-The server assigns increasing sequence numbers, so a new znode can never get ahead of an existing
-znode. Once a listing of the queue includes a waiter's znode, it includes every znode that can be
-ahead of that waiter, however old the listing gets. Tasks can therefore share one listing and rarely
-need to refresh it.
+The server assigns increasing sequence numbers, so new znodes always join the back of the queue. If
+the cached copy contains a waiter's znode, it therefore also contains every znode ahead of that
+waiter, no matter how old the copy is. Tasks can share one copy and rarely need to refresh it.
 """
 
 from __future__ import annotations
@@ -33,8 +31,8 @@ _ZNODE_PATTERN: Final = re.compile(
     rf"(.*)(?:{SEQUENCE_MARKER}|__r?lock__)([0-9]{{10}}|-[0-9]{{9,10}})"
 )
 _OWNER_PATTERN: Final = re.compile(r"(.+)\|([0-9]{1,10})\|[0-9]+")
-# The cached copy of a queue expires after this many seconds multiplied by the queue's length. Long
-# queues are expensive to list, so refreshing them less often keeps the server's load constant.
+# The cached copy of a queue stays valid for this many seconds per znode in the queue (for example,
+# 1 s for 1,000 znodes). A longer queue costs the server more to list, so it is listed less often.
 _MAX_AGE_PER_ZNODE_S: Final = 0.001
 _MAX_LISTED_WAITERS: Final = 1000
 _MAX_INSPECT_ATTEMPTS: Final = 5
@@ -43,8 +41,8 @@ _MAX_INSPECT_ATTEMPTS: Final = 5
 class LockZnode(NamedTuple):
     """The znode of a holder or waiter.
 
-    `ttl_s` is the full TTL in seconds, because ZooKeeper cannot report how much of it remains. If
-    another library created the znode, `ttl_s` is None and `token` is the znode's name.
+    `ttl_s` is the requested TTL in seconds, not the time remaining, which ZooKeeper cannot report.
+    If another library created the znode, `ttl_s` is None and `token` is the znode's name.
     """
 
     sequence: int
@@ -55,7 +53,7 @@ class LockZnode(NamedTuple):
     def build_lease_value(self, fencing_token: int = 0) -> str:
         """Return the lease value, in the form `<owner token>/<fencing token>`.
 
-        For a znode that another library created, return only `token`.
+        If another library created the znode, return the znode's name instead.
         """
         value = tokens.format_lock_value(self.token, fencing_token)
         return value if tokens.parse_lock_value(value) else self.token
@@ -78,8 +76,8 @@ class LockQueue:
     """A cached copy of one lock's queue.
 
     Attributes:
-        znodes: The znodes of all clients in the most recent listing. The holder's znode is first.
-        contenders: This client's contenders that may have a znode in the queue.
+        znodes: All znodes in the queue when it was last read. The holder's znode is first.
+        contenders: This client's holders and waiters that may have a znode in the queue.
         is_persistent: Whether the lock's parent znode must stay when the queue is empty.
     """
 

@@ -163,7 +163,7 @@ class ReplyReader:
 
 
 ReplyFuture = asyncio.Future[ReplyReader | None]
-"""A future for a reply. Its result is None for the errors NoNode, NodeExists and NotEmpty."""
+"""A future that resolves to the reply, or to None on a NoNode, NodeExists or NotEmpty error."""
 
 
 class ZooKeeperConnection(asyncio.Protocol):

@@ -1,8 +1,8 @@
 """Records on the server that show which scheduled run of a cron job was completed last.
 
 A record is stored as a lock that is in cooldown, which means that it has been released but cannot
-be acquired yet. The run's scheduled time (its "tick") is part of the lock's holder ID. Records
-therefore work on every backend that supports cooldowns.
+be acquired yet. The run's scheduled time (its "tick") is stored in the lock's holder ID. Records
+need no other storage, so they work on every backend that supports cooldowns.
 
 Each job alternates between two records, `<name>@tick1` and `<name>@tick2`. Replacing a record means
 deleting it and then writing it again, so a crash between those steps loses the record. Only the
@@ -41,7 +41,8 @@ _MAX_JOB_NAME_BYTES: Final = 506  # Leaves room for "@tick1" in a lock name of 5
 
 
 class _Record(NamedTuple):
-    # The run's scheduled time. It is -inf if the record is missing or too far in the future.
+    # The scheduled time of the completed run. It is -inf if no run is recorded, or if the recorded
+    # time is more than `MAX_CLOCK_SKEW_S` ahead of this instance's clock.
     tick: float
     name: str
     values: set[str]  # With Redlock, each node may store a different value.
@@ -112,8 +113,9 @@ class TickRecords:
                 if response.is_grace_period
                 else f"another instance is writing {name!r}"
             )
-        # Releasing the lock starts the cooldown, which completes the record. If a retried release
-        # finds nothing to release, assume that the first attempt worked but its response was lost.
+        # The record is written only if the release succeeded and started the cooldown. If the
+        # release was retried and found no lock to release, assume that the first attempt succeeded
+        # but its response was lost.
         if released is None or not (released.removed or released.was_retried):
             raise TransientError(f"{name!r} expired or was deleted while it was being written")
 
@@ -123,8 +125,8 @@ class TickRecords:
 
     async def _read_one(self, backend: Backend, name: str, now: float) -> _Record:
         snapshot = await backend.inspect(name, timeout=self._timeout)
-        # With Redlock, collect the values from all nodes that responded, without requiring a
-        # majority. A run is recorded only after it has succeeded, so one node is enough proof.
+        # With Redlock, read the record from every node that responded. A majority is not needed:
+        # a run is recorded only after it has succeeded, so a record on any node proves that it did.
         votes = [vote for vote in snapshot.votes.values() if isinstance(vote, LockSnapshot)]
         values = {holder.value for vote in votes or [snapshot] for holder in vote.holders}
         ticks = [tick for tick in map(tokens.parse_tick, values) if tick is not None]
@@ -132,9 +134,8 @@ class TickRecords:
             raise make_wrong_type_error(name)
         tick = max(ticks, default=-math.inf)
         if tick > now + MAX_CLOCK_SKEW_S:
-            # This record was written by an instance whose clock is far ahead. Ignore it. Otherwise,
-            # the other instances would treat their upcoming runs as already completed, and skip
-            # them.
+            # This record was written by an instance whose clock is far ahead of ours. Ignore the
+            # record, or this instance would skip every run up to `tick` as already completed.
             _log.warning(
                 "Job %r is ignoring the record of a completed run whose scheduled time is %.0f s "
                 "in the future. Synchronize the clocks of the job's instances, or runs may be "

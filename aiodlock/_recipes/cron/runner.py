@@ -97,8 +97,8 @@ class CronRunner(JobRunner):
     def _find_starting_point(self, now: float) -> float:
         """Return the timestamp after which a newly started job should look for scheduled runs.
 
-        This is normally `now`. If a run was scheduled within the last `grace` seconds, it is one
-        second before the latest such run, so that the job can still catch up on that run.
+        This is normally `now`. If any runs were due in the last `grace` seconds, return the time
+        one second before the latest of them, so that the job can still catch up on that run.
         """
         due_tick = self._schedule.find_due(now - self._grace, now, self._grace).to_run
         return now if due_tick is None else due_tick - 1
@@ -137,8 +137,8 @@ class CronRunner(JobRunner):
         tick = await self._find_tick_to_run()
         if tick is None:
             return
-        # If this process was paused and lost the lock after reading the records, another instance
-        # may already have done this run. Check that the lock is still held.
+        # This process may have been paused and lost the lock since it found that a run is due.
+        # Another instance could then have done the run, so check that the lock is still held.
         lease.check()
         get_controller(lease).scheduled_at = self._schedule.to_datetime(tick)
         if tick != self._current_tick:
@@ -162,9 +162,9 @@ class CronRunner(JobRunner):
     async def _find_tick_to_run(self) -> int | None:
         """Return the scheduled time of the run that is due, or None. Log any missed runs."""
         recorded = await self._records.read(self._runtime.backend, time.time())
-        # Continue from the last run that is recorded on the server. Normally `_handled_until` only
-        # moves forward. At startup it may also move back, so that the runs that were missed while
-        # the service was down are found and logged.
+        # Look for runs scheduled after `_handled_until`, and advance it if the server has recorded
+        # a later run. On the first read, use the recorded time even if it is earlier, so that any
+        # runs that were missed while the service was down are found and logged.
         if recorded > (self._handled_until if self._has_read_records else -math.inf):
             self._handled_until = recorded
         self._has_read_records = True
@@ -188,9 +188,9 @@ class CronRunner(JobRunner):
         """Record the last successful run on the server, unless it has already been recorded.
 
         If the server is unreachable or denies access, keep retrying while holding the job's lock.
-        Releasing the lock first would let another instance repeat the run. Give up and raise the
-        error once at least one TTL has passed and it is too late for any instance to start that
-        run.
+        Releasing the lock first would let another instance repeat the run. The retries continue for
+        one TTL, or until it is too late for any instance to start that run, whichever is later.
+        After that, the error is raised.
         """
         give_up_at = clock.now() + max(lease.ttl, self._retry_until - time.time())
         while self._unrecorded_tick is not None:
@@ -230,9 +230,10 @@ class CronRunner(JobRunner):
         return error
 
     def _delay_next_run(self, controller: LeaseController, next_run_at: float) -> None:
-        """Delay the retry of a failed run, but not beyond the deadline for starting that run.
+        """Delay the retry of a failed run by putting the job's lock in a cooldown.
 
-        A longer delay could keep the lock in cooldown when the next scheduled run is due.
+        The cooldown ends at `next_run_at`, or earlier if by then it would be too late to retry the
+        run. A longer cooldown could block the next scheduled run.
         """
         due_for_s = self._retry_until - time.time()
         super()._delay_next_run(controller, min(next_run_at, clock.now() + due_for_s))

@@ -58,12 +58,13 @@ class CronSchedule:
         self._is_wildcard = any(field[0] == "*" for field in self._minute_expression.split()[:2])
 
     def to_datetime(self, tick: int) -> datetime:
-        """Return `tick` in the schedule's time zone."""
+        """Convert the POSIX timestamp `tick` to a datetime in the schedule's time zone."""
         return datetime.fromtimestamp(tick, self._zone)
 
     def find_next(self, after: float) -> int:
         """Return the first tick that is later than `after`."""
-        # Start one minute early, because the current minute may still have seconds that match.
+        # The search finds only minutes that begin after `start`, but the next tick may be later in
+        # the current minute. Start one minute early to include that minute.
         start = self.to_datetime(math.floor(after) - 60)
         minutes = (
             heapq.merge(*(self._match_local_times(start, fold) for fold in (0, 1)))
@@ -71,8 +72,8 @@ class CronSchedule:
             else (int(minute.timestamp()) for minute in CronSim(self._minute_expression, start))
         )
         ticks = (minute + second for minute in minutes for second in self._seconds)
-        # Discard matches that are not later than `after`. They can be up to an hour old if `start`
-        # is in the hour that repeats when daylight saving time ends.
+        # Skip the ticks at or before `after`. If `start` is in the hour that repeats when daylight
+        # saving time ends, the search can return ticks from up to an hour earlier.
         return next(tick for tick in ticks if tick > after)
 
     def _match_local_times(self, start: datetime, fold: int) -> Iterator[int]:
@@ -117,8 +118,8 @@ class CronSchedule:
         if self.find_next(first) > until:
             return first
         # After a long outage, there may be millions of scheduled times to step through. Use a
-        # binary search instead, to find the first second for which `find_next()` returns a time
-        # after `until`. That second is the last scheduled time.
+        # binary search instead. The time that we want is the earliest one for which `find_next()`
+        # returns a time after `until`.
         seconds = range(first, math.floor(until) + 1)
         return seconds[bisect.bisect_right(seconds, until, key=self.find_next)]
 
@@ -126,9 +127,9 @@ class CronSchedule:
 def _parse_cron(cron: object) -> tuple[list[int], str]:
     """Split a cron expression into a list of matching seconds and a five-field expression.
 
-    The cronsim library handles daylight saving time like cron only if the expression has five
-    fields. Handling the optional seconds field separately makes six-field expressions behave the
-    same way.
+    The cronsim library follows cron's rules for daylight saving time only for five-field
+    expressions. Splitting off the optional seconds field makes those rules apply to six-field
+    expressions too.
     """
     if not isinstance(cron, str):
         raise TypeError(f"{_CRON_REQUIREMENT}; got {cron!r}")

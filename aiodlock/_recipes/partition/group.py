@@ -65,8 +65,9 @@ def compute_quota(item_count: int, member_count: int, member_index: int) -> int:
 def list_members_by_age(snapshot: LockSnapshot) -> list[HolderRecord]:
     """Return the members in the order in which they joined the group.
 
-    Assigning quotas in this order avoids moving items unnecessarily. When a member joins, no other
-    member's quota grows. When a member leaves, no other member's quota shrinks.
+    If the items cannot be divided evenly, the first members in this list each get one extra. Giving
+    the extras to the oldest members avoids moving items unnecessarily: no existing member's share
+    grows when a member joins, and no remaining member's share shrinks when one leaves.
     """
     members = filter(is_member, snapshot.holders)
     return sorted(members, key=lambda record: (record.fencing_token or 0, record.owner_token))

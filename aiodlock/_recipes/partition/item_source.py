@@ -57,9 +57,8 @@ class ItemSource:
     async def load(self) -> None:
         """Load the item list.
 
-        If the user supplied a function that returns the items, it runs in its own task. Otherwise,
-        that function could suppress a cancellation of the calling task by catching
-        `CancelledError`.
+        The items may come from a user-supplied function, which might catch `CancelledError`. The
+        function runs in a separate task so that it cannot suppress the caller's cancellation.
         """
         load_task = asyncio.create_task(
             self._fetch_items(), name=f"aiodlock partition loader {self._group.name!r}"

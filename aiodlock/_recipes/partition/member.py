@@ -32,12 +32,13 @@ _log = logging.getLogger("aiodlock")
 
 # How often a member counts the group's members and adjusts the number of items that it owns.
 _BALANCE_INTERVAL_S: Final = 1.0
-# The minimum interval between rebalances. A member with too few items rebalances more often than
-# usual, so that it finds free items sooner.
+# A member that owns too few items rebalances early, to find free items sooner. It still waits at
+# least this long between rebalances.
 _MIN_BALANCE_INTERVAL_S: Final = 0.1
 # The number of item locks to inspect concurrently while searching for free items.
 _INSPECT_BATCH_SIZE: Final = 100
-# The maximum number of item locks to inspect per second while searches keep finding no free item.
+# While all items are taken, a member that needs more keeps inspecting their locks to find a free
+# one. If the group stays unchanged, the member slows down to at most this many locks per second.
 _MAX_INSPECTIONS_PER_S: Final = 200
 # The minimum time between warnings about items that could not be acquired. Without a limit,
 # thousands of items could each log the same error.
@@ -165,8 +166,8 @@ class PartitionMember:
         snapshot = await self._group.inspect_members()
         member_tokens = [record.owner_token for record in list_members_by_age(snapshot)]
         # If the backend returned only part of the member list, this member's position in the list
-        # is unknown. Assume the first position, which rounds the quota up, so that no item is left
-        # without an owner.
+        # is unknown. When the items do not divide evenly, the first members each get an extra one.
+        # Assume that this member is first, so that no item is left without an owner.
         if snapshot.holder_count > len(snapshot.holders):
             member_tokens = [lease.owner_token] * snapshot.holder_count
         if lease.owner_token not in member_tokens:
@@ -223,15 +224,16 @@ class PartitionMember:
         return min(self._get_unassigned_check_times().values(), default=math.inf)
 
     async def _run_orphaned_item_loop(self) -> None:
-        """Acquire items that have had no owner for a long time, even if that exceeds the quota.
+        """Acquire items that have had no owner for a long time, even beyond this member's quota.
 
-        An item can stay without an owner if it is missing from the other members' item lists.
+        For example, an item stays unowned if only this member has it in its item list, and this
+        member has already reached its quota.
         """
         await asyncio.shield(self.joined)
         while True:
-            # Give the other members time to take a free item first. The grace period is long enough
-            # for a member with spare capacity to find the item, and for a crashed member's lease to
-            # expire.
+            # Wait long enough for a member that is below its quota to take a free item first. If a
+            # member has crashed, the others raise their quotas only after its lease on `join_lock`
+            # expires, so also wait for at least that lock's TTL.
             grace_period_s = max(self._group.join_lock.ttl, 4 * self._compute_search_interval())
             await asyncio.sleep(max(grace_period_s, self._item_source.refresh_interval))
             unassigned = list(self._get_unassigned_check_times())
@@ -308,9 +310,9 @@ class PartitionMember:
         Items that this member held before are checked first. The rest are checked in random order,
         so that members rarely compete for the same item.
         """
-        # This member may have exceeded its quota to take items that no other member acquired. Now
-        # that the members or items have changed, another member may be able to take them, so apply
-        # the normal quota again.
+        # `_extra_items` are items that this member took in addition to its quota, because no other
+        # member acquired them. The group's members or items have now changed, so another member may
+        # be able to take those items. Count them toward the quota again.
         self._extra_items.clear()
         previous, self._changed_at = self._next_check_at, clock.now()
         self._next_check_at = {

@@ -37,7 +37,7 @@ class ItemWorker(JobRunner):
     acquire_error: LockError | None = None
     """The error that acquiring the lock raised, if any. A busy lock is not an error."""
     is_stopping = False
-    """Whether the worker is stopping. If so, its item does not count toward the member's quota."""
+    """Whether the worker is stopping, either on request or because it did not get the lock."""
     _next_run_at = 0.0
 
     def __init__(self, lock: Lock, name: str, serve: ServeFunction, retry: Backoff) -> None:
@@ -52,8 +52,8 @@ class ItemWorker(JobRunner):
     async def run(self) -> None:
         """Acquire the item's lock and run `serve`, and repeat both steps if `serve` fails.
 
-        Each run gets a new lease, because `serve` may call `fence.claim()`, which succeeds only
-        once per lease.
+        `serve` may record its fencing token in a database with `fence.claim()`, which rejects a
+        token that it has already seen. Each run therefore gets a new lease, with a new token.
         """
         try:
             while lease := await self._try_acquire():

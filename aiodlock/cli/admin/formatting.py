@@ -490,8 +490,8 @@ def build_partition_assignments(
             holder = format_holder_id(report.snapshot.holders[0])
             items_by_holder.setdefault(holder, []).append(report.name.removeprefix(item_prefix))
     count, quotas = sum(map(len, items_by_holder.values())), dict.fromkeys(items_by_holder, 0)
-    # One client can join the same group several times. Its quota of items is then the sum of the
-    # quotas for each time that it joined.
+    # A client that joined the group more than once appears in `members` more than once, so add up
+    # its quotas.
     for rank, member in enumerate(members):
         quotas[member] += compute_quota(count, len(members), rank)
     return [

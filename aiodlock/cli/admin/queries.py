@@ -76,9 +76,8 @@ class AdminClient:
         Raises:
             ServerUnreachable: The server did not respond.
         """
-        # The grace period is stored in a separate key, which this user may not be allowed to read.
-        # Ignore a permission error for that key, so that the user can still inspect their own
-        # locks.
+        # The Redis user may be allowed to read its own locks, but not the key that stores the grace
+        # period. Ignore a permission error here, so that the command can still show the locks.
         with self._translate_errors(""), suppress(NotAllowedError, WrongLockTypeError):
             return await get_backend(self.locks).inspect_grace(timeout=self._timeout)
         return None
@@ -158,9 +157,9 @@ async def list_locks_and_partitions(admin: AdminClient, pattern: str, *, limit: 
     assignments: list[PartitionAssignment] = []
     for group in (report for report in listing.reports if report.is_partition_group):
         group_listing = listing
-        # Each item of a partition group has its own lock, named "GROUP:ITEM". A pattern that ends
-        # with "*" matches those names too. Fetch the item locks separately if the pattern has
-        # another ending or the listing was truncated.
+        # Each item of a partition group has its own lock, named "GROUP:ITEM". If `pattern` ends
+        # with "*" and the listing was not truncated, the listing already includes these locks.
+        # Otherwise, fetch them separately.
         if not (listing.is_complete and pattern.endswith("*")):
             group_listing = await admin.fetch_listing(
                 f"{glob.escape(group.name)}:*", _MAX_PARTITION_ITEMS

@@ -23,7 +23,7 @@ LOCK_DESCRIPTIONS: Final = {
 }
 """The explanation that is printed for each lock after the results."""
 SQL_LOCK_NAMES: Final = ("INSERT, no expiry", "expiry, plain DELETE", "aiodlock")
-"""The names of the three locks when the demo runs on PostgreSQL."""
+"""The names of the three lock implementations that the demo compares on PostgreSQL."""
 
 
 def make_lock_factory(

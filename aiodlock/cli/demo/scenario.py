@@ -143,8 +143,8 @@ def _run_scenario(
             _make_timeout_predicate(seconds + _PHASE_TIMEOUT_S),
         )
         # Each round gives one worker a job that outlasts the TTL. On a busy machine, the planned
-        # rounds may not be enough to show how the lock behaves. In that case, keep running rounds
-        # until the result is clear or the timeout expires.
+        # rounds may not show whether holders overlap and whether the lock recovers from the kill.
+        # In that case, keep running rounds until they do or the timeout expires.
         while planned_rounds > 0 or not (
             _is_result_conclusive(lock, pool.history) or has_timed_out()
         ):
@@ -219,7 +219,8 @@ class _WorkerPool:
         self._workers[index][0].join()
         with suppress(CommandError):
             self._read_messages(index)
-        # If the worker died during a job, the job's end time is unknown. Use its start time.
+        # If the worker died during a job, the job's end time is unknown. Record the job as ending
+        # at the moment it started.
         if index in self._holders:
             self._record_release(index, self._holders[index][0])
 

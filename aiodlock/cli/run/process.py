@@ -115,7 +115,8 @@ class ParentMonitor:
 
         The monitor needs the PID to kill a command that has moved to another process group.
         """
-        with contextlib.suppress(BrokenPipeError):  # The monitor was killed.
+        # The write fails if the monitor process has already been killed.
+        with contextlib.suppress(BrokenPipeError):
             os.write(self._pipe, b"%d" % pid)
 
 
@@ -176,7 +177,7 @@ class ChildProcess:
         self._send_signal(Signals.SIGTERM)
 
     def kill(self) -> None:
-        """Send SIGKILL to the command and its process group, which includes the monitor."""
+        """Send SIGKILL to the command and its process group, including the monitor process."""
         self._is_monitored = False
         if not self.exit_status.done():
             # Killing the command fails if it runs as another user, for example through sudo.
@@ -187,9 +188,9 @@ class ChildProcess:
     def _send_signal(self, signum: Signals) -> None:
         """Send a signal to the command's process group.
 
-        A signal in `PROCESS_ONLY_SIGNALS` is sent only to the command's own process. However, if
-        the command has created a process group of its own, every signal is sent to that whole
-        group.
+        The command starts in a group that aiodlock creates. A signal in `PROCESS_ONLY_SIGNALS` is
+        sent only to the command, not to the rest of that group. If the command has since moved to a
+        new group that it leads, the whole new group receives every signal.
         """
         # A suspended process cannot handle SIGTERM or SIGHUP until it is resumed. Follow these
         # signals with SIGCONT, as shells and init systems do.
@@ -207,7 +208,7 @@ class ChildProcess:
                     os.kill(self._pid, current_signal)
 
     def _poll_status(self) -> None:
-        """Check whether the command has exited or been suspended, and whether the monitor died."""
+        """Check whether the command exited or was suspended, or its `ParentMonitor` died."""
         if self.exit_status.done():
             return
         pid, status = os.waitpid(self._pid, os.WNOHANG | os.WUNTRACED)
@@ -230,9 +231,9 @@ class ChildProcess:
     def _on_stopped(self, signum: Signals) -> None:
         """Respond to the command being suspended by `signum`.
 
-        If the command tried to use the terminal, move the command to the foreground and resume it.
-        If that fails, or if the user pressed Ctrl-Z, suspend this process too. A command that was
-        suspended with SIGSTOP stays suspended.
+        If the command was suspended for using the terminal from the background, move the command to
+        the foreground and resume it. If it cannot be moved, or if the user pressed Ctrl-Z, suspend
+        `aiodlock run` too. If the signal was SIGSTOP, do nothing.
         """
         if signum in _TTY_ACCESS_SIGNALS and self._terminal.lend():
             self._send_signal(Signals.SIGCONT)

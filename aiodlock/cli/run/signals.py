@@ -139,8 +139,8 @@ def is_interactive() -> bool:
 def interrupt_process_group() -> None:
     """Send SIGINT to this process's group, so that Ctrl-C also stops the calling shell script.
 
-    The terminal sends SIGINT only to the foreground process group, which belongs to the command. A
-    script that started `aiodlock run` would otherwise not notice Ctrl-C.
+    `aiodlock run` runs its command in a separate process group, in the foreground. On Ctrl-C, the
+    terminal sends SIGINT only to that group, so the calling script does not receive it.
     """
     if is_interactive() and signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.SIG_DFL)

@@ -77,7 +77,7 @@ async def run_periodically(
 
     Args:
         client: The client, which is closed afterwards.
-        job: A partial call of `client.run`. It takes the function to run periodically.
+        job: `client.run` with all arguments already bound, except the function to run periodically.
         command: The program and its arguments.
 
     Raises:
@@ -93,8 +93,9 @@ async def run_periodically(
 
         async def work(lease: Lease) -> None:
             if stopped_by:
-                # A signal arrived just as this run began, and the job is about to cancel the run.
-                # Do not start the command, because it could succeed without being recorded.
+                # A signal arrived just as this run began, so the run is about to be cancelled. A
+                # cancelled run is not recorded as successful even if its command succeeds, so wait
+                # for the cancellation instead of starting the command.
                 await asyncio.get_running_loop().create_future()
             status = await _run_command(command, lease, signal_handler)
             if signal_handler.shutdown_signal is not None:
@@ -183,8 +184,8 @@ async def _supervise(child: ChildProcess, lease: Lease) -> int | None:
     grace = min(_MAX_GRACE_S, lease.ttl * _GRACE_RATIO)
     lost_task = asyncio.create_task(lease.wait_lost())
     try:
-        # Sleep until the grace period would begin, then check whether the lease has been extended.
-        # This loop runs about once per TTL, and more often if an extension is late.
+        # The command is given `grace` seconds to shut down before the lease expires. Sleep until
+        # the lease has only that much time left. If it was extended in the meantime, sleep again.
         while not lost_task.done() and lease.remaining > grace:
             await _wait_for_exit_or_loss(child, lost_task, timeout=lease.remaining - grace)
             if child.exit_status.done():
@@ -200,9 +201,9 @@ async def _stop_child(
 ) -> None:
     """Stop the command by sending SIGTERM, followed by SIGKILL.
 
-    SIGKILL is sent just before the lease expires, or within `_LOST_GRACE_S` if the lease is already
-    lost. It is sent even if the command has exited, because other processes may remain in the
-    command's process group.
+    The command has until just before the lease expires to exit, or at most `_LOST_GRACE_S` seconds
+    if the lease is already lost. SIGKILL is sent even if the command exits in time, because other
+    processes may remain in its process group.
     """
     remaining = max(0.0, lease.remaining - grace * _KILL_RESERVE_RATIO)
     if lost_task.done():

@@ -9,7 +9,8 @@
 --             1. The name of the operation, such as 'acquire'.
 --             2. The lock name.
 --             3. The caller's owner token or lease value.
---             4. The "seat" column of the caller's row in aiodlock_lease.
+--             4. The "seat" that identifies the caller's row in aiodlock_lease: the owner token for
+--                a read-write lock or semaphore, or the empty string for an exclusive lock.
 --             5. A duration in milliseconds, such as the TTL of the lease.
 --             6. The TTL of the caller's queue entry or tombstone, in milliseconds.
 --             7. An extra argument, whose meaning depends on the operation.
@@ -51,10 +52,10 @@ BEGIN
   -- still uses the lock. A batch that only updates queue entries or ends leases does not need to
   -- wait. If a crash undoes such a batch, the leftover entries and leases simply expire.
   --
-  -- A durable commit also protects retries. A retry may find that the first attempt has already
-  -- granted the lock, before that grant has been replicated. The retry always takes a row lock,
-  -- which PostgreSQL counts as a write. Its commit therefore waits until the replicas have all
-  -- earlier writes, including the grant.
+  -- A retried request may find that its first attempt granted the lock, but the replicas may not
+  -- have that grant yet. This is safe, because the retry always locks a row, which PostgreSQL
+  -- counts as a write. The retry's commit therefore waits until the replicas have all earlier
+  -- writes, including the grant.
   IF NOT _must_last THEN
     _settings := set_config('synchronous_commit', 'off', true);
   ELSIF current_setting('synchronous_commit') IN ('off', 'local') THEN
@@ -69,7 +70,7 @@ BEGIN
 END $$;
 
 -- Run each operation in a batch, and return the replies in _answers. Set _must_last to true if the
--- batch's changes must survive a crash, so that the commit has to wait for the disk and replicas.
+-- batch's changes must survive a crash. The commit then has to wait for the disk and replicas.
 --
 -- This code cannot be part of the procedure aiodlock_v1, because it declares a variable of the type
 -- aiodlock_lease. PostgreSQL can find that type only after the procedure has set the search path.
@@ -157,8 +158,8 @@ BEGIN
   END IF;
   _answers := to_json(array_append(_replies, _results));
   IF _new_name_count > 0 OR _row.name IS NOT NULL AND random() < 0.02 THEN
-    -- Delete old rows only after all the calls have run. The calls take their row locks in name
-    -- order to prevent deadlocks, but aiodlock_v1_purge does not follow that order.
+    -- To prevent deadlocks, the calls in a batch lock their rows in order of lock name. Deleting
+    -- old rows locks them in a different order, so do it only after all the calls have run.
     PERFORM aiodlock_v1_purge(10 + 2 * _new_name_count);
   END IF;
 END $$;
@@ -234,15 +235,18 @@ BEGIN
     SELECT name, fence FROM aiodlock_lease WHERE purge_at < now()
     ORDER BY purge_at LIMIT _most FOR NO KEY UPDATE SKIP LOCKED
   LOOP
-    -- Do not delete a lock whose fencing token is about to overflow. New locks continue counting
-    -- from the highest token of any deleted lock, so they would all be unable to issue tokens.
+    -- Do not delete a lock whose fencing token is about to overflow. A new lock continues
+    -- counting from the highest token of any deleted lock, so deleting this one would leave every
+    -- new lock unable to issue tokens.
     IF aiodlock_v1_is_valid_counter(_fence) AND aiodlock_v1_clear(_name) THEN
       IF _fence > aiodlock_v1_high_water_mark() THEN
-        -- Deleting the lock also deletes its last fencing token, so first record that token in the
-        -- high-water mark. Tokens are normally timestamps, and a lock is deleted only after a
-        -- minute without use, so raising the mark to the current time avoids another update for
-        -- about a minute. If another transaction is updating the mark, stop instead of waiting. A
-        -- later call will delete the remaining locks.
+        -- Future fencing tokens must exceed this lock's last token, so raise the high-water mark
+        -- (an upper bound on the tokens of deleted locks) before deleting the lock. Tokens are
+        -- normally timestamps. Raise the mark to at least the current time, so that it also covers
+        -- the locks that will be deleted in the next minute.
+        --
+        -- If another transaction is updating the mark, stop instead of waiting. A later call will
+        -- delete the remaining locks.
         EXIT WHEN NOT pg_try_advisory_xact_lock(aiodlock_v1_guard_id('fence', ''));
         INSERT INTO aiodlock_note (about, result, ends)
         VALUES ('fence', greatest(_fence, aiodlock_v1_now_us()), now() + interval '1 day')
@@ -278,8 +282,8 @@ RETURNS json LANGUAGE plpgsql AS $$
 BEGIN
   RETURN (
     WITH holder AS (SELECT * FROM aiodlock_lease WHERE name = _name AND ends > clock_timestamp()),
-    -- If all waiters of a lock have crashed, their queue entries can remain for a while.
-    -- Ignore entries that expired more than 6 s ago, so that they are not reported as waiters.
+    -- Expired queue entries are not deleted right away. A waiter whose entry has just expired may
+    -- only be slow, so count it. Ignore entries that expired more than 6 s ago.
     waiter AS (SELECT * FROM aiodlock_waiter WHERE name = _name AND ends > now() - interval '6 s')
     SELECT json_build_array(
       'seen', NULL, NULL, aiodlock_v1_now_us(),
@@ -290,8 +294,9 @@ BEGIN
             FROM holder ORDER BY ends LIMIT 200),
       ARRAY(SELECT json_build_array(token, -aiodlock_v1_left_s(came), aiodlock_v1_left_s(ends))
             FROM waiter WHERE _tells_queue ORDER BY place LIMIT 200),
-      -- Find the transactions that still block the lock because they called Lease.guard(). This
-      -- requires reading pg_locks, which is slow, so do it only if the caller asked for details.
+      -- An open transaction that called Lease.guard() blocks the lock even after the lease ends.
+      -- Finding such transactions requires reading pg_locks, which is slow, so do it only if the
+      -- caller asked for details (_tells_queue).
       ARRAY(SELECT DISTINCT pid FROM aiodlock_v1_guards() WHERE _tells_queue AND id IN (
               SELECT aiodlock_v1_guard_id(name, seat) FROM aiodlock_lease
               WHERE name = _name AND ends <= clock_timestamp())

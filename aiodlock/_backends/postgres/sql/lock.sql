@@ -29,12 +29,14 @@
 --   ["late", lease value]  The ticket is no longer valid. The value is the current holder's lease.
 --   ["guarded"]            The ticket is valid, but the previous holder called Lease.guard() in a
 --                          transaction that is still open.
---   ["given up"]           The request was delayed, and the client has since sent a release.
+--   ["given up"]           The request arrived after the client had already released or
+--                          abandoned this acquisition.
 --   ["invalid counter"]    The lock's fencing token is about to overflow. aiodlock_v1_dispatch
 --                          returns this reply without calling this function.
 --
 -- A "refused" reply continues with these items:
---   2. The value of the lease that blocks the lock. If there are several, the first to expire.
+--   2. The value of the blocking lease: the current holder's lease, or the first lease to expire
+--      if there are several holders.
 --   3. The notifications that were sent to waiters.
 --   4. The number of seconds left on the blocking lease.
 --   5. The caller's position in the queue.
@@ -109,8 +111,8 @@ BEGIN
       UPDATE aiodlock_lease SET waiters = waiters + 1 WHERE name = _row.name AND seat = '';
     END IF;
   END IF;
-  -- Try to grant the lock, unless it is an exclusive lock that is still held. Only exclusive locks
-  -- store a lease in _row, so this condition is always true for a read-write lock or semaphore.
+  -- Try to grant the lock if its main row (_row) has no unexpired lease. This is always the case
+  -- for a read-write lock or semaphore, because their leases are stored in separate rows.
   IF _row.ends <= clock_timestamp() THEN
     IF (aiodlock_v1_head(_row.name)).token <> _token THEN
       _notified := aiodlock_v1_let_in(_row.name);
@@ -146,7 +148,8 @@ BEGIN
     _row.waiters, _row.fence, _first_to_expire.ends <= now());
 END $$;
 
--- Return the value of an exclusive lock's current lease, or NULL if the lock is free.
+-- Return the holder of an exclusive lock as "<owner token>/<fencing token>", or NULL if the lock is
+-- free.
 CREATE OR REPLACE FUNCTION aiodlock_v1_holder(_row aiodlock_lease) RETURNS text LANGUAGE sql AS $$
   SELECT CASE WHEN _row.ends > clock_timestamp() THEN left(_row.value, 1024) END
 $$;
@@ -155,8 +158,9 @@ $$;
 --
 -- _keep_ms       The length of the cooldown, during which nobody can acquire the released lock.
 --                0 means no cooldown.
--- _tombstone_ms  How long to reject further acquire requests with the owner token _token, or 0.
+-- _tombstone_ms  How long to reject further acquire requests with the owner token _token.
 --                This stops a delayed request from acquiring the lock after the release.
+--                If 0, no requests are rejected.
 -- _nobody        A placeholder owner token, which is stored as the holder during the cooldown.
 --
 -- Return ["owned", null, notifications] on success.

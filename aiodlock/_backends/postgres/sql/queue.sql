@@ -34,17 +34,17 @@ CREATE OR REPLACE FUNCTION aiodlock_v1_purge_time() RETURNS timestamptz LANGUAGE
   SELECT to_timestamp((floor(date_part('epoch', now()) / 60) + 2) * 60)
 $$;
 
--- Return the high-water mark, which is an upper bound on the fencing tokens of the locks that were
--- deleted as unused. The mark is kept for at least a day after it was last raised. Return 0 if no
--- mark is stored.
+-- Return the high-water mark, or 0 if none is stored. The rows of unused locks are eventually
+-- deleted, and the mark is an upper bound on the fencing tokens that those rows contained. It is
+-- kept for at least a day after it was last increased.
 CREATE OR REPLACE FUNCTION aiodlock_v1_high_water_mark() RETURNS int8 LANGUAGE plpgsql AS $$
 BEGIN
   RETURN coalesce((SELECT result::int8 FROM aiodlock_note WHERE about = 'fence'), 0);
 END $$;
 
--- Return whether the fencing token _fence is safely below the largest int8 value. A lock that fails
--- this check is no longer granted, because an overflow error would abort the whole batch, including
--- the operations on other locks.
+-- Return whether the fencing token _fence is safely below the largest int8 value. If it is not, the
+-- server stops granting the lock. Otherwise, incrementing the token could overflow, and that error
+-- would abort the whole batch of operations, including those on other locks.
 CREATE OR REPLACE FUNCTION aiodlock_v1_is_valid_counter(_fence int8) RETURNS bool LANGUAGE sql AS $$
   SELECT _fence < 9000000000000000000
 $$;
@@ -54,9 +54,9 @@ $$;
 -- The result is the previous token plus one, or the current time in microseconds if that is higher.
 -- Using the time keeps tokens increasing even if someone deletes the lock's row by hand.
 --
--- A lock with a new row may have existed before and been deleted as unused. It therefore continues
--- from an upper bound on the tokens of all deleted locks (the high-water mark). This keeps tokens
--- increasing even if the server's clock has been set back.
+-- The rows of unused locks are deleted, so a lock with a new row may have issued tokens before. For
+-- a new row, the high-water mark (an upper bound on the tokens in all deleted rows) counts as the
+-- previous token. This keeps tokens increasing even if the server's clock has been set back.
 CREATE OR REPLACE FUNCTION aiodlock_v1_next_token(_fence int8) RETURNS int8 LANGUAGE sql AS $$
   SELECT greatest(
     CASE _fence WHEN 0 THEN aiodlock_v1_high_water_mark() ELSE _fence END + 1, aiodlock_v1_now_us())
@@ -65,9 +65,9 @@ $$;
 -- Try to grant the lock to the client with the owner token _token. Return the new lease value, or
 -- NULL if the lock was not granted.
 --
--- The lock must be free, or Lease.hand_over() must have reserved it for the ticket _ticket. Even
--- then, it is not granted while the previous holder has an open transaction that called
--- Lease.guard().
+-- The lock is granted if it is free, or if _ticket is the ticket for which Lease.hand_over() has
+-- reserved it. However, if the previous holder called Lease.guard() in a transaction, the lock is
+-- not granted until that transaction ends.
 CREATE OR REPLACE FUNCTION aiodlock_v1_grant(
   _name text, _token text, _ends timestamptz, _ticket text = NULL
 ) RETURNS text LANGUAGE plpgsql AS $$
@@ -161,8 +161,8 @@ BEGIN
       aiodlock_v1_grant(_name, _head.token, least(_head.ends, aiodlock_v1_after(6000))) END;
     IF _value IS NULL THEN
       EXIT WHEN NOT (_admitted_count = 50 OR _admitted_count = 0 AND _wakes);
-      -- Wake the first waiter that is still in the queue, so that it polls the server. If this loop
-      -- stopped at its limit of 50 waiters, that poll admits the next group.
+      -- Wake the first waiter that is still in the queue, so that it polls the server. One call
+      -- admits at most 50 waiters. If the lock has room for more, the poll will admit them.
       RETURN _notified || aiodlock_v1_tell(_head.token || '/0');
     END IF;
     PERFORM aiodlock_v1_leave(_name, _head.token);

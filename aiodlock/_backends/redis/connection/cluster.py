@@ -141,7 +141,7 @@ class ClusterRouter:
             self._start_refresh()
 
     async def verify_primary(self, borrowed: BorrowedConnection) -> None:
-        """Do nothing: a primary that was replaced replies with a MOVED or CLUSTERDOWN error."""
+        """Do nothing, because a former primary rejects requests with MOVED or CLUSTERDOWN."""
 
     async def get_pubsub_source(self, timeout: float, node_name: str = "") -> ConnectionSource:
         if node_name:
@@ -211,13 +211,13 @@ class ClusterRouter:
     async def _fetch_slots(self) -> Exception | None:
         """Load the slot map from the cluster, and return the error if that fails.
 
-        The error is returned instead of raised, because there may be no caller left to retrieve it
-        from this task.
+        This method runs as a background task, and its callers may stop waiting for it. If it then
+        raised the error, asyncio would log "Task exception was never retrieved".
         """
         # The first load of the slot map opens two connections in sequence, so it gets twice the
-        # connect timeout. Later refreshes get the request timeout, so that an unresponsive node
-        # does not delay the switch to a new primary. In case the network is just slow, that timeout
-        # doubles each time it expires, up to the connect timeout.
+        # connect timeout. Later refreshes get only the request timeout, so that an unresponsive
+        # node does not delay the switch to a new primary. That may be too short on a slow network,
+        # so if a refresh times out, the next one gets twice as long, up to the connect timeout.
         has_map = bool(self._cluster.get_primaries())
         try:
             async with asyncio.timeout(

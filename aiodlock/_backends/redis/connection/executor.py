@@ -43,8 +43,8 @@ from .protocol import (
 from .router import ConnectionRouter
 
 _RETRY_DELAY_S: Final = 0.05
-# The maximum number of calls that may wait to borrow a connection from the pool. Only one call
-# borrows at a time, so a longer queue would only make calls time out while waiting.
+# The maximum number of calls that may wait to borrow a connection from redis-py's pool. The calls
+# are served one at a time, so any further calls would probably time out before their turn.
 _MAX_BORROWERS: Final = 100
 _SKIPPED_ERROR: Final = TransientError("the request is no longer needed")
 # The permission check is always sent with EVAL, to verify that the Redis user may run that command.
@@ -67,7 +67,8 @@ class ScriptExecutor:
     borrows a separate connection from the pool instead.
 
     Args:
-        probe_once: If true, the permission check is not retried after a transient error.
+        probe_once: The executor checks the Redis user's permissions before it first acquires a lock
+            on a server. If true, that check is not retried after a transient error.
     """
 
     def __init__(
@@ -190,9 +191,9 @@ class ScriptExecutor:
     ) -> Any:
         """Try `call` on a separate connection, using at most half of the remaining time.
 
-        Return None if there is no reply, so that the caller falls back to the multiplexer. The
-        fallback can still succeed, for example if the pool had no spare connection and the
-        multiplexer's connection is only slow.
+        This is used when `multiplexer` seems unresponsive. Return None if the call gets no reply,
+        for example because the pool has no spare connection. The caller then uses the rest of the
+        time to try `multiplexer`, whose connection may be slow rather than broken.
         """
         if not call.can_hedge or self._borrower_count >= _MAX_BORROWERS:
             return None
@@ -229,9 +230,9 @@ class ScriptExecutor:
             raise copy_error(self._probe_errors[node], call.name)
         error = probe.result()
         if isinstance(error, LockError) and error.name != call.name and is_key_denied(error):
-            # Concurrent callers share one permission check, and this check was denied access to the
-            # key of another caller's lock. The Redis user may still have access to this caller's
-            # lock, so run a new check. The recursion ends at the deadline at the latest.
+            # We waited for a check that another caller had started for a different lock, and the
+            # server denied access to that lock's key. The Redis user may still have access to our
+            # lock, so check again. The deadline limits the recursion.
             await self._check_permissions(call, deadline)
             return
         if isinstance(error, LockError | TransientError):
@@ -281,9 +282,9 @@ class ScriptExecutor:
         redirect: AskError | None = None,
         should_skip: Callable[[], bool] = lambda: False,
     ) -> Any:
-        """Make one attempt on a borrowed connection, and return the reply or the error.
+        """Send `call` once on a connection from the pool, and return the reply or the error.
 
-        The request goes to the node named by `redirect` if given, or else to the key's primary.
+        The request goes to the primary that owns `call.key`, unless `redirect` names another node.
         """
         router = self._router
         self._borrower_count += 1
@@ -316,8 +317,9 @@ class ScriptExecutor:
     async def _handle_error_reply(self, call: ScriptCall, reply: Exception, deadline: float) -> Any:
         """Handle an error reply, and return the call's result if the error is recoverable.
 
-        Follow a cluster redirect to the other node. After a TRYAGAIN error, run the single-key
-        version of the call if there is one. Raise any other error as an aiodlock exception.
+        While Redis Cluster moves a hash slot, it may redirect a call (ASK) or reject a call that
+        uses several keys (TRYAGAIN). Follow the redirect, or run the single-key version of the call
+        if there is one. In all other cases, raise the error as an aiodlock exception.
         """
         if isinstance(reply, AskError):
             redirected_reply = await self._execute_on_borrowed_connection(

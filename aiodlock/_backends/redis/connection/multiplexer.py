@@ -109,9 +109,9 @@ class Multiplexer(asyncio.Protocol):
             call.overdue_at, call.on_overdue = (now + deadline) / 2, on_overdue
         elif call.can_reconnect and self.has_replied and not self._pending:
             call.overdue_at, call.on_overdue = (now + deadline) / 2, self._abort_idle_connection
-            # Wait at least an eighth of the request timeout before closing the connection, unless
-            # the call's deadline comes first. Otherwise, a caller with a very short timeout could
-            # close a healthy connection.
+            # The connection is closed if there is no reply by `overdue_at`. If this call has a very
+            # short timeout, even a healthy connection may not reply that soon. Allow at least an
+            # eighth of the client's `request_timeout`, but do not go past the call's deadline.
             if call.overdue_at < (earliest := now + self._request_timeout / 8):
                 call.overdue_at = min(earliest, deadline)
         call.on_sent(self.connection_id)
@@ -236,10 +236,10 @@ class Multiplexer(asyncio.Protocol):
             return True
         if isinstance(reply, Exception) and not _requires_reconnect(reply):
             return False
-        # The connection is no longer usable. An authentication error or a failover requires a new
-        # connection, and a malformed reply suggests that a proxy has mixed up the replies. Closing
-        # the connection also fails all other pending calls, even though the server may have run
-        # them.
+        # The reply is either an error that requires a new connection (for example, after failed
+        # authentication or a failover), or it is malformed, which suggests that a proxy has mixed
+        # up the replies. In both cases, close the connection. All other pending calls then fail
+        # too, even though the server may have run them.
         connection_error = (
             _make_connection_error(reply)
             if isinstance(reply, Exception)
@@ -319,8 +319,8 @@ def _requires_reconnect(reply: Exception) -> bool:
     """Return whether the error means that this connection can no longer be used."""
     if isinstance(reply, AuthenticationError | ReadOnlyError) or not is_error_reply(reply):
         return True
-    # A cluster node that was demoted from primary to replica returns a "non local key" error if the
-    # connection allows reads from replicas.
+    # A "non local key" error also means that the server is no longer a primary. A demoted cluster
+    # node returns this error on connections that allow reads from replicas.
     return "non local key" in str(reply)
 
 

@@ -51,8 +51,8 @@ _KEY_DENIED_PATTERN: Final = re.compile(r"access (?:a key|one of the keys|the '.
 # Matches the error that `fencing_counter.lua` returns, and captures the counter's key.
 _INVALID_COUNTER_PATTERN: Final = re.compile(r"Invalid fencing counter (.*\}:fence)")
 
-# Matches errors that occur while connecting but that redis-py does not report as authentication
-# errors: an invalid database number or an unsupported protocol version.
+# Matches the errors for an invalid database number or an unsupported protocol version. aiodlock
+# treats them as a failed login, although redis-py does not raise `AuthenticationError` for them.
 _LOGIN_ERROR_PATTERN: Final = re.compile(
     r"DB index is out of range|SELECT is not allowed|\bHELLO\b"
 )
@@ -175,17 +175,17 @@ class BorrowedConnection:
         """Switch the connection to the RESP2 protocol, which has no unsolicited push messages.
 
         With RESP3, another client can use CLIENT TRACKING to send push messages to this connection.
-        The multiplexer could then take over the connection in the middle of such a message, and
-        misread everything after it.
+        If redis-py had read only part of such a message when `Multiplexer` took over the socket,
+        `Multiplexer` would misread all later replies.
 
         The connection cannot simply start in RESP2, because a RESP2 login fails if the client sends
         a password and the server does not require one.
         """
         if str(self.connection.protocol) != "2":
             await self.send(pack_command("HELLO", "2"))
-            # Skip any unread replies that precede the reply to HELLO. These can exist because
-            # redis-py before 6.2 mistakes push messages for replies, even during login. The
-            # caller's timeout limits how long this loop runs.
+            # If a push message arrives during login, redis-py before 6.2 mistakes it for a reply
+            # and leaves the real reply unread. Skip such leftover replies until the reply to HELLO
+            # arrives. The caller's timeout limits how long this loop runs.
             while not _is_resp2_hello_reply(reply := await self.read()):
                 # Treat any error as fatal to the connection. The error may come from a RESP3 push
                 # message that was only partly read, in which case the client cannot find the start
@@ -295,7 +295,10 @@ def compute_sha1(source: str) -> str:
 
 
 RequestEncoder = Callable[["ScriptCall", int, bool], bytes]
-"""A function that takes a call, a connection ID and `use_eval`, and returns a RESP command."""
+"""A function that encodes a script call as a RESP command.
+
+Its arguments are the call, the connection ID, and whether to use EVAL instead of EVALSHA.
+"""
 
 
 class ScriptCall:
@@ -314,8 +317,8 @@ class ScriptCall:
     can_reconnect = False
     """Whether to reconnect early if this call is sent on an idle connection and gets no reply.
 
-    The connection is closed after about half of the call's timeout, which leaves time for a retry.
-    This applies only if `can_hedge` is false.
+    If no reply has arrived after about half of the call's timeout, the client closes the
+    connection, which leaves time to retry on a new one. Ignored if `can_hedge` is true.
     """
     acquires_lock = False
     """Whether the call can acquire a lock.
@@ -331,8 +334,9 @@ class ScriptCall:
     # The remaining attributes describe the current attempt. The multiplexer sets them.
     future: asyncio.Future[Any] | None = None
     uses_eval = False  # True if the call was sent again with EVAL after a NOSCRIPT error.
-    # A reply to use if the original request is never answered. This is set when a duplicate request
-    # on a second connection gets an ambiguous reply (see `is_hedged_reply_final`).
+    # If a request is slow, the client may send a duplicate on a second connection. If the reply to
+    # the duplicate is inconclusive (see `is_hedged_reply_final`), it is stored here, and is used
+    # only if the original request is never answered.
     fallback: object = None
     on_overdue: Callable[[Any], None] | None = None
     started_at = 0.0
@@ -508,7 +512,7 @@ def translate_error(error: BaseException, name: str, key: str = "") -> LockError
 def translate_connect_error(
     error: BaseException, name: str, *, uses_tls: bool
 ) -> LockError | TransientError:
-    """Like `translate_error`, but for a failure to connect, which may be due to a TLS mismatch."""
+    """Translate a failure to connect, adding a hint if it suggests that only one side uses TLS."""
     translated = error if isinstance(error, TransientError) else translate_error(error, name)
     if isinstance(translated, LockError):
         return translated

@@ -37,7 +37,7 @@ _MAX_MESSAGE_BYTES: Final = 1000
 
 
 class Subscriber:
-    """Maintains a subscription to one channel, and reconnects for as long as it is needed.
+    """Subscribes to one channel, and reconnects after a failure while `is_needed()` is true.
 
     If the subscription fails, waiters do not get an error. They fall back to polling the server.
     """
@@ -157,8 +157,8 @@ class Subscriber:
             return self.is_subscribed or not self.is_current, error
         finally:
             self.is_subscribed = self.is_current = False
-            # Stop waiting for any PING reply. Otherwise, that PING would time out later and close
-            # the next connection.
+            # A PING on this connection may still be unanswered. Cancel its timeout, which would
+            # otherwise fire after we reconnect and close the new connection.
             self._stop_waiting_for_pong()
             if self._borrowed is not None:
                 borrowed, self._borrowed = self._borrowed, None

@@ -21,8 +21,8 @@ from .protocol import (
     make_timeout_error,
 )
 
-# The maximum delay before reconnecting. It is kept short so that a caller with only 0.1 s left for
-# its last attempt can still reconnect.
+# The maximum delay before reconnecting. The last attempt to acquire a lock has a timeout of only
+# 0.1 s, so the delay must be shorter than that to leave time to reconnect.
 _MAX_RECONNECT_DELAY_S: Final = 0.05
 CLUSTER_NODE_MESSAGE: Final = (
     "this server is a Redis Cluster node; use a redis+cluster:// URL or a RedisCluster client"
@@ -182,12 +182,11 @@ class PrimaryRouter:
     async def _connect(self) -> BaseException | None:
         """Open the multiplexer's connection, and return the error if that fails.
 
-        The error is returned instead of raised, because there may be no caller left to retrieve it
-        from this task.
+        This method runs in a task that all callers share. They may all stop waiting before the task
+        ends, so raising the error could make asyncio log "Task exception was never retrieved".
 
-        After a failed attempt, this method backs off before reconnecting. All callers share the
-        same backoff delay, so that thousands of waiters do not flood a restarting server with
-        connection attempts.
+        If the previous attempt failed, this method backs off before it connects. The callers all
+        wait for that one attempt, so thousands of waiters cannot flood a restarting server.
         """
         try:
             if self._failure_count:
@@ -214,12 +213,13 @@ class PrimaryRouter:
         """Borrow a connection from the pool, taking at most `connect_timeout` seconds.
 
         If the first attempt has not finished after a quarter of `request_timeout`, start a second
-        attempt alongside it.
+        attempt alongside it, in case the first attempt's packets were lost.
 
-        The second attempt also works around an asyncio problem in Python 3.12 and later. Writing to
-        a transport whose connection was lost leaves its file descriptor registered with the event
-        loop. A new socket that reuses the descriptor then receives no events. The second attempt
-        gets another descriptor, and closing the first socket clears the registration.
+        The first attempt can also hang because of an asyncio problem in Python 3.12 and later.
+        Writing to a transport whose connection was lost leaves its file descriptor registered with
+        the event loop. If the first attempt's socket reuses that descriptor, it receives no events.
+        The second attempt gets a different descriptor, so it can connect. The first attempt's
+        socket is then closed, which clears the stale registration.
         """
         return await open_connection(
             lambda: BorrowedConnection.from_source(self._source),

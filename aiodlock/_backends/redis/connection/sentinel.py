@@ -5,10 +5,10 @@ takes about 10 s after a planned failover. During a network partition, it is del
 partition ends. redis-py does not notice the failover, because it queries the Sentinels only when it
 connects.
 
-This module therefore checks the primary's address with the Sentinels regularly. A reply from the
-server is accepted only if a recent check found no other primary. The check must have started at
-most `_MAX_CHECK_AGE_S` before the reply arrived. If no Sentinel responds, the client keeps using
-the last known primary.
+This module therefore asks the Sentinels for the primary's address regularly. The client accepts a
+reply from a Redis server only if a recent check did not report a different server as the primary.
+A check is recent if it started at most `_MAX_CHECK_AGE_S` seconds before the reply arrived. If no
+Sentinel responds, the client keeps using the last known primary.
 
 The `failover_grace` option uses the stricter rule in `MajorityMonitor` instead.
 """
@@ -58,9 +58,9 @@ _TICK_S: Final = 0.02
 # failover is noticed within that time. It must also be less than `SENTINEL_WINDOW_MS` in
 # grace_marker.lua.
 _MAX_CHECK_AGE_S: Final = 1.75
-# How long to remember the last report from a Sentinel that has become unreachable. If only a
-# minority of the Sentinels is reachable, a remembered report can override the reports of that
-# minority.
+# How long to remember which primary a Sentinel reported, after that Sentinel becomes unreachable.
+# When most Sentinels are unreachable, the remaining ones may report an outdated primary, so the
+# client also considers the remembered reports.
 _REPORT_TTL_S: Final = 60.0
 _PRIMARY_REPLACED_MESSAGE: Final = "the Sentinels reported a new primary"
 
@@ -87,8 +87,8 @@ class _SentinelStub(NamedTuple):
 async def _timeout_excluding_loop_stalls(seconds: float) -> AsyncIterator[None]:
     """Time out after `seconds`, not counting time during which the event loop was blocked.
 
-    With an ordinary timeout, a blocked event loop would look like an outage of all Sentinels. The
-    client would then accept replies from a server without knowing whether it is still the primary.
+    With an ordinary timeout, a blocked event loop would look like an outage of all Sentinels. In
+    such an outage, the client keeps using the last known primary, so it could miss a failover.
     """
     loop = asyncio.get_running_loop()
     timer: asyncio.Handle
@@ -111,13 +111,14 @@ async def _timeout_excluding_loop_stalls(seconds: float) -> AsyncIterator[None]:
 class SentinelMonitor:
     """Tracks the primary of one service by querying all its Sentinels concurrently.
 
-    A check sends a query to every Sentinel. Only one check runs at a time, and each Sentinel has at
-    most one query in progress. A slow query can continue after its check has ended, for up to
-    `_QUERY_TIMEOUT_S` in total, and its answer is still used.
+    To check which server is the primary, the monitor sends a query to every Sentinel. Only one
+    check runs at a time, and each Sentinel has at most one query in progress. If a query is
+    answered after the check has ended, the monitor still uses the answer.
 
-    If no primary is known yet or a Sentinel's last query failed, the next query probably has to
-    open a connection. Such a query may take up to `connect_timeout`. If it is slow, it is also
-    retried in parallel on a second connection.
+    A query normally times out after `_QUERY_TIMEOUT_S`. If no primary is known yet or the previous
+    query to that Sentinel failed, the query probably has to open a connection, so its timeout is
+    `connect_timeout` instead. If such a query is slow, the monitor repeats it in parallel on a
+    second connection.
     """
 
     epoch: int | None = None
@@ -155,7 +156,10 @@ class SentinelMonitor:
         return (connection.host, connection.port) == self.address
 
     def register_connection(self, connection: Connection) -> None:
-        """Record that `connection` is about to be opened to the last known primary."""
+        """Record that `connection` is about to be opened to the last known primary.
+
+        This is a hook for subclasses. The default implementation does nothing.
+        """
 
     def describe_rejection(self) -> str:
         """Return the reason why `is_primary` rejects a connection."""
@@ -177,7 +181,7 @@ class SentinelMonitor:
         return self._check_task
 
     async def resolve_primary(self) -> HostPort:
-        """Return the primary's address, querying the Sentinels if the last check is too old.
+        """Return the primary's address. Query the Sentinels if the cached address is too old.
 
         Raises:
             MasterNotFoundError: No Sentinel has reported a primary yet.
@@ -185,8 +189,8 @@ class SentinelMonitor:
         called_at = clock.now()
         if self.address is None or not self.is_fresh_at(called_at):
             await asyncio.wait((self.start_primary_check(),))
-        # The check above may have been running since long before this call, in which case its
-        # result is already stale. Run a new check if so.
+        # `start_primary_check` reuses a check that is already running. If that check started long
+        # before this call, its result is already stale, so run another one.
         if not self.is_fresh_at(called_at):
             await asyncio.wait((self.start_primary_check(),))
         if self.address is None:
@@ -241,8 +245,9 @@ class SentinelMonitor:
         return True
 
     async def _query_sentinel(self, sentinel: Redis) -> None:
-        # If the previous query was slow, it was repeated on a second connection, which was then
-        # closed. Reopening that connection would make this query just as slow, and so on forever.
+        # A slow query is repeated on a second connection, which is closed if the first one replies
+        # sooner. The pool would give that closed connection to the next query, which would have to
+        # reconnect and so be slow too. Use an open connection instead.
         prefer_open_connections(sentinel.connection_pool)
         try:
             if self.address is None or sentinel in self._errors:
@@ -272,18 +277,20 @@ class SentinelMonitor:
         if state is None:
             raise MasterNotFoundError("unknown service name")
         if "failover_in_progress" in state["flags"]:
-            # The Sentinel that is running a failover lists the old primary's address together with
-            # the new configuration epoch. Ask it for the current address explicitly.
+            # While a Sentinel runs a failover, its SENTINEL MASTERS reply can have the new
+            # configuration epoch but still the old primary's address. That would make the old
+            # address look up to date, so get the current address with a separate command.
             host, port = await sentinel.execute_command(
                 "SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._service
             )
             state |= {"ip": decode_text(host), "port": int(port)}
         # After a failover, the client must stop using the old primary even if the new one is down.
-        # redis-py would ignore a primary that is marked as down, so clear the two "down" flags.
+        # redis-py does not return the address of a primary that is marked as down, so the client
+        # would never learn of the failover. Clear the two "down" flags to get the address anyway.
         state |= {"is_sdown": False, "is_odown": False}
-        # Pass the saved reply through redis-py's own `discover_master`. This keeps the
-        # `min_other_sentinels` and `force_master_ip` options working, as well as subclasses that
-        # translate addresses.
+        # Let redis-py's `discover_master` read the address from `state`, through a stub Sentinel.
+        # That method applies the `min_other_sentinels` and `force_master_ip` options, and a user's
+        # subclass may override it to translate addresses.
         manager: Any = copy.copy(self._manager)
         manager.sentinels = [_SentinelStub({self._service: state})]
         host, port = await manager.discover_master(self._service)
@@ -350,8 +357,8 @@ class MajorityMonitor(SentinelMonitor):
 
     def __init__(self, manager: Sentinel, service: str, connect_timeout: float) -> None:
         super().__init__(manager, service, connect_timeout)
-        # When a majority of the Sentinels last agreed on the primary. Their answers arrive at
-        # different times, so this is the time at which the earliest of the queries was sent.
+        # The last time that a majority of the Sentinels agreed on the primary. Each Sentinel is
+        # queried separately, so this is the send time of the oldest query in that majority.
         self._confirmed_at = -math.inf
         self._required_votes = len(manager.sentinels) // 2 + 1
         self._connection_epochs: weakref.WeakKeyDictionary[Connection, int | None] = (
@@ -362,9 +369,10 @@ class MajorityMonitor(SentinelMonitor):
         return instant - self._confirmed_at < _MAX_CHECK_AGE_S
 
     def is_primary(self, connection: Connection) -> bool:
-        # After two failovers, the same server can be the primary again. A request on an older
-        # connection may have run while another server was the primary, so also check that the
-        # configuration epoch has not changed since the connection was opened.
+        # Comparing addresses is not enough. After a failover from server A to B and back to A, a
+        # request on an old connection to A may have run while B was the primary. Every failover
+        # changes Sentinel's configuration epoch, so check that the epoch is the same as when the
+        # connection was opened.
         return (
             self._connection_epochs.get(connection) == self.epoch
             and self.is_fresh_at(self._checked_at)
@@ -415,7 +423,7 @@ class MajorityMonitor(SentinelMonitor):
                 self._confirmed_at = report.requested_at
 
     def _warn_if_all_unreachable(self) -> None:
-        """Log no warning, because requests already fail with an error that explains the outage."""
+        """Do nothing. With this monitor, requests raise an error if no Sentinel responds."""
 
 
 class SentinelConnectionSource:
@@ -448,9 +456,9 @@ class SentinelConnectionSource:
 class SentinelMultiplexer(Multiplexer):
     """A shared connection that polls the Sentinels, and closes if they report a new primary.
 
-    If the event loop was blocked, the last answer from the Sentinels may be too old to trust.
-    Replies from the server are then held back until the Sentinels have been asked again. At most
-    one reply is held back for each pending request.
+    While the event loop is blocked, polling stops, so a failover could go unnoticed. If a reply
+    arrives from Redis and the last poll is too old, the connection therefore polls the Sentinels
+    again before it delivers the reply.
     """
 
     def __init__(
@@ -462,8 +470,8 @@ class SentinelMultiplexer(Multiplexer):
     ) -> None:
         super().__init__(borrowed, request_timeout, on_lost)
         self._monitor = monitor
-        # Replies that are held back until the primary is confirmed, as (arrival time, replies)
-        # pairs.
+        # Replies that are held back until the Sentinels confirm that this server is still the
+        # primary, as (arrival time, replies) pairs.
         self._withheld: deque[tuple[float, list[Any]]] = deque()
         self._poll_timer = self._loop.call_soon(self._poll_sentinels, context=Context())
 
@@ -496,8 +504,8 @@ class SentinelMultiplexer(Multiplexer):
             super()._on_replies(self._withheld.popleft()[1])
 
     def _check_timeouts(self, now: float) -> None:
-        # The server has replied, but its replies are held back until the Sentinels confirm that it
-        # is still the primary. Keep waiting instead of timing out.
+        # The client withholds replies until the Sentinels confirm that the server is still the
+        # primary. If any replies are being withheld, the server has responded, so do not time out.
         if self._withheld:
             self._schedule_timer(now + _TICK_S)
         else:
@@ -538,8 +546,8 @@ class SentinelRouter(PrimaryRouter):
             await self._monitor.aclose()
 
     async def _borrow_connection(self) -> BorrowedConnection:
-        # Ask the Sentinels now. They are not polled while the client is disconnected, and a lost
-        # connection often means that there was a failover.
+        # The client may be reconnecting because of a failover. It does not poll the Sentinels while
+        # it is disconnected, so ask them now which server is the primary.
         self._monitor.start_primary_check()
         return await super()._borrow_connection()
 

@@ -44,7 +44,7 @@ class ShardSubscriber(Subscriber):
     moved to another node. Waiters add their channels again each time they poll.
 
     Args:
-        on_lost: Called when the connection ends, because unread notifications are lost with it.
+        on_lost: Called when the connection ends, to report that notifications may have been lost.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class ShardSubscriber(Subscriber):
         self._on_lost = on_lost
         # The channels that the client wants to be subscribed to, least recently used first.
         self._wanted: dict[str, None] = {}
-        # The channels that the client has asked to subscribe to, and has not unsubscribed from.
+        # The channels for which SSUBSCRIBE was sent, and that have not been unsubscribed since.
         self._requested: set[str] = set()
         # The channels for which SUNSUBSCRIBE was sent, but not yet confirmed.
         self._leaving: set[str] = set()
@@ -119,7 +119,7 @@ class ShardSubscriber(Subscriber):
                 await cancel_and_wait(sender)
 
     async def _send_changes(self, borrowed: BorrowedConnection) -> None:
-        """Subscribe and unsubscribe as channels are added and evicted, until disconnected."""
+        """Keep the server's subscriptions in sync with `_wanted` until the connection closes."""
         try:
             # Do not send on a connection that was just closed, because redis-py would silently
             # reconnect.

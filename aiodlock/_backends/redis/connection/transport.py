@@ -22,9 +22,10 @@ _IO_METHODS: Final = ("send_packed_command", "read_response")
 
 
 def get_raw_transport(connection: Connection) -> asyncio.Transport | None:
-    """Return the asyncio transport of `connection`, or None if it cannot be used directly."""
-    # A tracing library may have wrapped `connection` in a proxy object, whose class does not have
-    # redis-py's I/O methods. Treat a missing method like an overridden one.
+    """Return the asyncio transport of `connection`, or None if I/O must go through redis-py."""
+    # Using the transport directly bypasses redis-py's I/O methods, so return None if the class of
+    # `connection` overrides them. Also return None if the class lacks them, which happens when a
+    # tracing library has wrapped the connection in a proxy object.
     connection_class = type(connection)
     is_unpatched = all(
         getattr(connection_class, name, None) is getattr(Connection, name) for name in _IO_METHODS

@@ -368,7 +368,7 @@ def is_version_older(version: str, minimum: tuple[int, int]) -> bool:
 
 
 def parse_pubsub_buffer_limit(limits: str) -> float:
-    """Return the Pub/Sub hard limit in bytes from `client-output-buffer-limit`, or 0."""
+    """Return the Pub/Sub hard limit in bytes from `client-output-buffer-limit`, or 0 if absent."""
     fields = limits.split()
     if "pubsub" not in fields[:-1]:
         return 0

@@ -61,9 +61,9 @@ class ProbeConnection:
     async def log_in(self) -> None:
         """Check that a lock client could log in, then open the connection for the diagnostics.
 
-        The diagnostic connection always uses RESP2. With RESP2, a server that requires no password
-        rejects a login that includes one. If that happens, this method reconnects without
-        credentials.
+        The second login can fail even though the first succeeded. The diagnostic connection always
+        uses the RESP2 protocol, in which sending a password is an error if the server does not
+        require one. In that case, this method reconnects without credentials.
         """
         lock_redis = self._url.create_node_client()
         _set_timeouts(lock_redis, self.config.request_timeout)

@@ -90,7 +90,10 @@ async def _scan_keys(probe: ProbeConnection) -> tuple[list[str], bool] | None:
 async def _record_suspect_keys(
     probe: ProbeConnection, keys: Sequence[str], result: KeyScanResult
 ) -> bool:
-    """Add the suspicious keys to `result`. Return False if the server rejects the queries."""
+    """Check `keys`, and record any leftover or invalid ones in `result`.
+
+    Return False if the server rejects the TYPE or PTTL command.
+    """
     replies = await probe.execute_many(
         *(("TYPE", key) for key in keys), *(("PTTL", key) for key in keys)
     )
@@ -167,6 +170,6 @@ async def _is_abandoned_queue(probe: ProbeConnection, queue: str) -> bool:
         return False
     now_ms = int(server_time[0]) * 1000 + int(server_time[1]) // 1000
     scores = await probe.execute_many(*(("ZSCORE", f"{lock}:alive", waiter) for waiter in waiters))
-    # The `:alive` sorted set stores each waiter's expiry time. A waiter that is missing from it may
-    # still be running, so do not treat that waiter as expired.
+    # The `:alive` sorted set stores each waiter's expiry time. Redis may evict that set while the
+    # waiters are still running, so a waiter with no expiry time does not count as expired.
     return all(isinstance(score, str) and float(score) < now_ms for score in scores)

@@ -25,10 +25,11 @@ if TYPE_CHECKING:
 _INSPECT_SCRIPT: Final = LuaScript("inspect")
 _INSPECT_SHA: Final = compute_sha1(_INSPECT_SCRIPT.source)
 # The server checks permissions for every key that is passed to a script, even if the script does
-# not use it. Pass the fencing counter's key too, so that access to it is tested.
+# not use the key. The inspect script never reads the fencing counter, but passing the counter's key
+# still tests whether the Redis user may access it.
 _INSPECT_ARGS: Final = ("6", "key", "counter", *["key"] * 4, "0")
-# On a cluster, the test key must be in a hash slot that this node serves. In a cluster of typical
-# size, trying this many random keys is enough to find such a key.
+# The number of random keys to try when looking for one that is in a hash slot of the cluster node
+# being checked. This is enough for a cluster of typical size.
 _CANDIDATE_KEY_COUNT: Final = 256
 # The test key has a TTL, so that it expires if the process exits before deleting it.
 _PROBE_KEY_TTL_MS: Final = 5000
@@ -59,11 +60,11 @@ _CLUSTER_COMMANDS: Final = (("CLUSTER", "SLOTS"), ("COMMAND", "COUNT"), ("ASKING
 
 
 async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
-    """Record the missing permissions, and whether the server accepts a write.
+    """Test the user's permissions and try a write, and record the results in `probe.facts`.
 
     Returns:
-        The command to use for measuring latency. This is a read-only lock script if the server can
-        run it, and otherwise PING.
+        The command that the caller should use to measure latency. The command runs the read-only
+        `inspect` script if possible. Otherwise, the command is PING.
     """
     facts = probe.facts
     keys, is_local = await _pick_probe_keys(probe)
@@ -84,9 +85,10 @@ async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
 
 
 async def _pick_probe_keys(probe: ProbeConnection) -> tuple[LockKeys, bool]:
-    """Return the keys of an unused lock, and whether this server is responsible for them.
+    """Return the keys of an unused lock, and whether this server serves their hash slot.
 
-    On a cluster, try to find a key in a hash slot that this node serves.
+    On a cluster, try several random lock names to find one in a slot that this node serves. Outside
+    a cluster, the second value is always True.
     """
     candidate_names = [f"doctor:{tokens.generate_client_id()}" for _ in range(_CANDIDATE_KEY_COUNT)]
     keys = [build_keys(probe.config.prefix, name) for name in candidate_names]

@@ -19,7 +19,8 @@
 --   {0, lock value, its remaining ms (-1 if no TTL), queue position, number of waiters}
 --       Not acquired. The position is 0 for the first waiter and -1 if the caller is not queued.
 --   {0, "", -2, queue position, number of waiters}
---       The lock is free, but more waiters have expired than one call removes. Poll again.
+--       Not acquired. The lock is free, but the script reached its limit on removing expired
+--       waiters from the queue. The caller should poll again.
 --   {-1}
 --       The acquisition was already released (it has a tombstone).
 --   WRONGTYPE error
@@ -91,10 +92,10 @@ end
 -- expired waiters from the front of the queue. A long script would block the server, so stop after
 -- 50 removals and return the next waiter, whether or not that waiter has expired.
 --
--- A queue entry lasts at most 6000 ms, so a valid deadline is never more than 6000 ms from now. A
--- deadline can be later if the server's clock was set back, or missing if Redis evicted the `alive`
--- key. In both cases, reset the deadline to 6000 ms from now. The code treats a missing deadline as
--- 6001 ms from now, so that one check covers both cases.
+-- A queue entry lasts at most 6000 ms, so a valid deadline is never more than 6000 ms from now. If
+-- the server's clock was set back, a deadline may exceed that limit. If Redis evicted the `alive`
+-- key (KEYS[4]), the deadline is missing. In both cases, set the deadline to 6000 ms from now. A
+-- missing deadline defaults to 6001 ms from now, so that one check covers both cases.
 local function first_live_waiter()
   for n = 0, 50 do
     local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]

@@ -9,7 +9,7 @@
 -- KEYS[2]  fence (string)
 -- ARGV[1]  owner token
 -- ARGV[2]  TTL in ms
--- ARGV[3]  the agreed fencing token, or 0 to keep the node's own token if fencing is disabled
+-- ARGV[3]  the agreed fencing token, or 0 if fencing is disabled (the node keeps its own token)
 --
 -- Returns:
 --   {1, remaining ms}       Confirmed.

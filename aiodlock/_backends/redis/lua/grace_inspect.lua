@@ -1,6 +1,6 @@
 -- Report whether clients use the `failover_grace` option on this server. Read-only.
 --
--- KEYS[1]  marker (string), see grace_marker.lua
+-- KEYS[1]  marker (string) that stores the state of `failover_grace`, see grace_marker.lua
 --
 -- Returns {failover_grace in ms, remaining ms of the grace period}. Both are 0 if there is no
 -- marker.
@@ -12,7 +12,8 @@ if not marker_id then
   return {0, 0}
 end
 -- If the replication ID has changed, the server has restarted or was promoted since the marker was
--- written. The grace period starts only with the next lock request, so report its full length.
+-- written. A new grace period is due, but it does not start until the next lock request. Report the
+-- whole period as remaining.
 if marker_id ~= (read_replication_id() or marker_id) then
   return {grace_ms, grace_ms + (epoch == '' and 0 or SENTINEL_WINDOW_MS)}
 end

@@ -1,8 +1,8 @@
 -- Functions that read the state of the `failover_grace` option. This file is not a standalone
 -- script: other scripts include it. See docs/concepts/failover-grace.md for the safety argument.
 --
--- A term is a period in which one server is the primary without losing data. The marker is a
--- string key that describes the current term:
+-- A "term" is a period during which the same server stays the primary and loses no data. The
+-- current term is recorded in a Redis key called the "marker", whose value has this format:
 --
 --   "<replication ID>:<Sentinel epoch, or nothing>:<failover_grace in ms>:<unique number>"
 --

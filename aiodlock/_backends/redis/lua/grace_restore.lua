@@ -6,10 +6,11 @@
 -- ARGV[1]     owner token
 -- ARGV[2]     lock value to write: "<owner token or cooldown token>/<fencing token>"
 -- ARGV[3]     TTL in ms
--- ARGV[4]     the marker, as returned by grace_status.lua
+-- ARGV[4]     the marker from grace_status.lua, a string that changes after a failover or restart
 -- ARGV[5]     deadline for this request, in ms on the server's clock. It is no later than the end
 --             of the lease, so that a delayed request cannot restore an expired lease.
--- The script also takes the key and the arguments of grace_term.lua, which are not counted above.
+-- The caller also passes one key and two arguments for grace_term.lua, which removes them from KEYS
+-- and ARGV before the code below runs.
 --
 -- Returns:
 --   {1}  Restored.
@@ -47,8 +48,9 @@ if value and not (stored_fencing_str and tonumber(stored_fencing_str) < tonumber
   return {0}
 end
 
--- Raise the fencing counter to the restored lease's token. The next holder then gets a larger
--- token, even if this server's clock is behind the previous primary's.
+-- A new fencing token is the server's time or the counter plus one, whichever is larger. This
+-- server's clock may be behind the previous primary's, so raise the counter to the restored lease's
+-- token to ensure that the next holder gets a larger one.
 local last_fencing_token = read_counter()
 if last_fencing_token and last_fencing_token < tonumber(fencing_str) then
   write_counter(fencing_str)

@@ -1,9 +1,11 @@
 -- Report whether the caller may restore a lease that this server has lost (see grace_restore.lua).
 --
 -- KEYS[1]  revoked (string): exists if the lease must not be restored
--- The script also takes the key and the arguments of grace_term.lua, which are not counted above.
+-- The caller also passes one key and two arguments for grace_term.lua, which removes them from KEYS
+-- and ARGV before the code below runs.
 --
 -- Returns {1 if the lease may be restored else 0, marker, server time in ms, failover_grace in ms}.
+-- The marker is a string that changes after each failover or restart (see grace_marker.lua).
 
 -- include grace_term
 

@@ -17,8 +17,8 @@ local marker_key = table.remove(KEYS, 1)
 local client_grace_ms = tonumber(table.remove(ARGV))
 local client_epoch = table.remove(ARGV)
 
--- Check the replication ID in every call, not once per connection. REPLICAOF can demote and promote
--- a server without closing its connections.
+-- A server gets a new replication ID when it becomes the primary. REPLICAOF can demote and promote
+-- a server without closing its connections, so check the ID in every call, not once per connection.
 local replication_id = read_replication_id()
 if not replication_id then
   return redis.error_reply('NOIDENTITY INFO replication is not available')
@@ -26,9 +26,9 @@ end
 
 local marker = redis.call('GET', marker_key)
 local marker_id, epoch, grace_ms = parse_marker(marker)
--- The replication ID alone does not reveal every failover. After two failovers in quick succession,
--- the original server can be the primary again without ever having been demoted, so it still has
--- the same ID. Sentinel's configuration epoch does change, so compare that too.
+-- Sentinel can fail over to a replica and back again so quickly that the original primary is never
+-- told to become a replica. That server then keeps its replication ID. To detect this case, also
+-- compare Sentinel's configuration epoch, which changes with every failover.
 if marker_id ~= replication_id or (client_epoch ~= '' and client_epoch ~= epoch) then
   local time = redis.call('TIME')
   epoch, grace_ms = client_epoch, client_grace_ms

@@ -75,11 +75,12 @@ local last_fencing_token = read_counter()
 -- include publish
 
 -- Hand the lock off to the first waiter that has not expired. A long script would block the server,
--- so check at most 50 waiters. A queue entry lasts at most 6000 ms, so a waiter's deadline that is
--- missing or later than that limit is treated as 6000 ms from now.
+-- so check at most 50 waiters. A queue entry normally expires within 6000 ms. If an entry has no
+-- deadline or a later one, treat it as expiring 6000 ms from now.
 for _ = 1, 50 do
   local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]
-  -- If the fencing counter is invalid, leave the lock free. Waiters get the error when they poll.
+  -- If the fencing counter holds invalid data, no fencing token can be issued, so leave the lock
+  -- free. Each waiter gets an "Invalid fencing counter" error the next time it polls.
   if not head or not last_fencing_token then
     break
   end
@@ -108,8 +109,8 @@ for _ = 1, 50 do
 end
 
 redis.call('DEL', KEYS[1])
--- The lock was not handed off, so it stays free until a remaining waiter polls. Wake one waiter so
--- that a poll happens at once. Choose the newest waiter, which is the least likely to have crashed.
+-- No waiter was granted the lock, so the lock stays free until a waiter polls. A poll by any waiter
+-- advances the queue, so wake the newest waiter, which is the least likely to have crashed.
 local newest = redis.call('ZRANGE', KEYS[3], -1, -1)[1]
 if newest then
   publish(ARGV[3], newest)

@@ -2,12 +2,12 @@
 --
 -- A retried or delayed request from the former holder must not extend or delete the lock key during
 -- the cooldown. The script therefore replaces the owner token in the key with a cooldown token,
--- which matches no request. The lock is not handed off and the queue is not changed. Waiters find
--- the lock free when they poll after the cooldown.
+-- which belongs to no client. Waiters stay in the queue, and find the lock free when they poll
+-- after the cooldown.
 --
 -- KEYS[1]  lock (string)
--- KEYS[2]  alive (zset), optional. If given, leave a tombstone that rejects delayed requests of
---          this acquisition for 60 s.
+-- KEYS[2]  alive (zset), optional. If given, the script marks the owner token as released in this
+--          set, so that the server rejects delayed acquire requests with that token for 60 s.
 -- ARGV[1]  owner token
 -- ARGV[2]  cooldown token
 -- ARGV[3]  cooldown in ms from now; replaces the lock's TTL, whether shorter or longer
@@ -19,9 +19,9 @@
 
 -- include truncate
 
--- GET fails if the lock key has the wrong Redis type, but the tombstone (a marker that makes the
--- server reject late acquire requests) must still be written. Use pcall to catch the error, and
--- return the error after writing the tombstone.
+-- GET fails if the lock key has the wrong Redis type. Even then, the script must mark the owner
+-- token as released in KEYS[2], so that delayed acquire requests are rejected. Catch the error with
+-- pcall, and return it after that step.
 local value = redis.pcall('GET', KEYS[1])
 local owner_prefix = ARGV[1] .. '/'
 

@@ -21,10 +21,10 @@
 --   {1, fencing token, remaining ms, 1 if the caller already held the lock else 0}
 --       Acquired.
 --   {0, "<owner token>/<fencing token>", remaining ms, queue position, number of waiters}
---       Not acquired. The value and the time describe the holder that expires first. The position
---       is 0 for the first waiter and -1 if the caller is not queued.
+--       Not acquired. The tokens and the remaining time are those of the holder that expires first.
+--       The position is 0 for the first waiter and -1 if the caller is not queued.
 --   {0, "", -2, queue position, number of waiters}
---       There were more holders or waiters to process than one call handles. Poll again.
+--       Not acquired yet. The script reached its limit on holders or waiters per call. Poll again.
 --   {-1}
 --       The acquisition was already released (it has a tombstone).
 --   WRONGTYPE error
@@ -124,8 +124,8 @@ if is_queue_empty and not own_fencing_str and has_room_for(token) then
   own_fencing_str = add_holder(token, ttl_ms)
 end
 commit_grants()
--- Fail if the first waiter and the caller use the same name for different types of lock. Expired
--- waiters were removed above, so a waiter that has already expired cannot cause this error.
+-- Return an error if the first waiter wants a different type of lock than the caller does, such as
+-- a semaphore instead of a read-write lock.
 local first_waiter = not is_queue_empty and redis.call('ZRANGE', KEYS[3], 0, 0)[1]
 if first_waiter and not own_fencing_str and not is_truncated
   and max_holders_for(first_waiter) == 0 then

@@ -25,9 +25,9 @@ end
 
 local is_semaphore = string.match(token, ':%d+s%d+$') ~= nil
 
--- Return the holder limit encoded in the owner token `member`: 1 for a writer, unlimited for a
--- reader, or the number of permits for a semaphore. Return 0 if `member` and the caller use
--- different types of lock.
+-- Return how many holders the lock may have while the owner token `member` is one of them: 1 for a
+-- writer, unlimited for a reader, or the number of permits for a semaphore. Return 0 if `member`
+-- uses the lock as a semaphore and the caller uses it as a read-write lock, or vice versa.
 local function max_holders_for(member)
   local kind, permits = string.match(member, '([rws])(%d*)$', -11)
   if not kind or (kind == 's') ~= is_semaphore then
@@ -50,9 +50,9 @@ if holder_count == 0 then
   redis.call('DEL', KEYS[5])
 end
 
--- Each holder sets a limit on the number of simultaneous holders (see max_holders_for).
--- `max_holders` is the lowest of these limits, which is the one that applies. `strictest` is the
--- holder with the lowest limit.
+-- Each holder limits how many holders the lock may have at once. For example, a writer allows only
+-- one (see max_holders_for). The lowest limit applies. `max_holders` is that limit, and `strictest`
+-- is the holder that imposes it.
 local strictest, max_holders = nil, math.huge
 
 local function recompute_limit()
@@ -135,10 +135,10 @@ end
 
 -- Return the time in ms at which the waiter's queue entry expires.
 --
--- A queue entry lasts at most 6000 ms, so a valid deadline is never more than 6000 ms from now. A
--- deadline can be later if the server's clock was set back, or missing if Redis evicted the `alive`
--- key. In both cases, reset the deadline to 6000 ms from now. The code treats a missing deadline as
--- 6001 ms from now, so that one check covers both cases.
+-- A queue entry lasts at most 6000 ms. However, its stored deadline can be further away than that
+-- if the server's clock was set back. The deadline can also be missing, if Redis evicted the key
+-- that stores the deadlines. In both cases, reset it to 6000 ms from now. A missing deadline
+-- defaults to 6001 ms from now, so that one check covers both cases.
 local function get_waiter_deadline(member)
   local deadline_ms = tonumber(redis.call('ZSCORE', KEYS[4], member) or now_ms + 6001)
   if deadline_ms > now_ms + 6000 then
@@ -164,9 +164,9 @@ local function notify(member)
   end
 end
 
--- Grant the lock to waiters in order of arrival, and stop at the first waiter for which there is no
--- room. One call admits or removes at most 20 waiters. Return true if the call reached the end of
--- the queue.
+-- Grant the lock to waiters in order of arrival, and stop at the first waiter that cannot share it
+-- with the current holders. One call admits or removes at most 20 waiters. Return true if the call
+-- reached the end of the queue.
 local function admit_waiters()
   for _ = 1, 20 do
     local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]

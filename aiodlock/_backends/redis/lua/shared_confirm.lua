@@ -1,13 +1,13 @@
--- Extend one holder's lease on a read-write lock on one node of a quorum, and store the fencing
--- token that the quorum agreed on. confirm.lua does the same for an exclusive lock. This script
--- never shortens the lease.
+-- Extend a lease on a read-write lock, and store the fencing token that the Redlock nodes agreed
+-- on. This script runs on each node separately, and never shortens the lease. confirm.lua does the
+-- same for an exclusive lock.
 --
 -- KEYS[1]  lock (zset)
 -- KEYS[2]  fence (string)
 -- KEYS[3]  grants (zset)
 -- ARGV[1]  owner token
 -- ARGV[2]  TTL in ms
--- ARGV[3]  the agreed fencing token, or 0 to keep the node's own token if fencing is disabled
+-- ARGV[3]  the agreed fencing token, or 0 if fencing is disabled (the stored token is not changed)
 -- ARGV[4]  1 to downgrade a writer to a reader, else 0
 --
 -- Returns:

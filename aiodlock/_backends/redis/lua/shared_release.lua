@@ -1,5 +1,5 @@
--- Release a read-write lock or a semaphore, remove the caller from its queue, or downgrade a writer
--- to a reader. Then grant the lock to as many waiters as there is room for.
+-- Release a read-write lock or a semaphore, remove the caller from the queue of waiters, or
+-- downgrade a writer to a reader. Then grant the lock to as many waiters as there is room for.
 --
 -- KEYS[1..5]  lock, fence, queue, alive and grants, as in shared_acquire.lua
 -- ARGV[1]     owner token

@@ -77,8 +77,8 @@ _RETRY_DELAY_S: Final = 0.05
 # A voting round normally uses half of the remaining timeout, to leave time for a retry. If the
 # remaining timeout is shorter than this, the round uses all of it.
 _MIN_SPLIT_TIMEOUT_S: Final = 0.3
-# The minimum timeout for the second round of an acquisition, which stores the fencing token. The
-# minimum applies even if the event loop was blocked and the first round used up all the time.
+# With fencing, an acquisition sends a second round of requests to store the fencing token. That
+# round gets at least this much time, even if the first round used up the whole timeout.
 _MIN_CONFIRM_TIMEOUT_S: Final = 0.05
 
 
@@ -167,8 +167,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         outcome = await first_round.wait()
         sent_count = sum(node_state.acquisition.was_sent for node_state in contender.node_states)
         # If the request was sent to fewer than a majority of the nodes, the lock cannot have been
-        # acquired. Report the request as not sent, so that a non-blocking attempt can fail
-        # immediately.
+        # acquired. Report the request as not sent. A caller with wait_timeout=0 then fails
+        # immediately, instead of retrying to find out whether it got the lock.
         acquisition.was_sent = sent_count >= first_round.tally.majority
         self._is_first_acquire = False
         if self._duplicate_node_message:
@@ -242,8 +242,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         self, name: str, token: str, *, is_shared: bool, timeout: float
     ) -> ReleaseResult:
         if tokens.is_cooldown(token):
-            # The lock is in cooldown, so `token` is the whole value of the lock key. The fencing
-            # token in that value can differ between nodes, so keep only the owner token.
+            # For a lock in cooldown, the caller passes "<owner token>/<fencing token>" as `token`.
+            # The nodes may store different fencing tokens, so match on the owner token alone.
             token, is_shared = tokens.parse_owner_token(token), False
         contender = QuorumContender(name, token, len(self._nodes), is_shared=is_shared)
         for node_state in contender.node_states:
@@ -364,8 +364,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
         """Diagnose all nodes concurrently, which takes at most 15 s plus one request timeout.
 
-        The `timeout` argument is ignored, so that a slow node produces partial results instead of
-        an error.
+        If a node is too slow to finish in that time, return the results collected so far. The
+        `timeout` argument is ignored, because enforcing it would raise an error and discard them.
         """
         from ..diagnostics.runner import diagnose
 
@@ -409,8 +409,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     ) -> None:
         """Handle one node's reply to an acquire request.
 
-        `round_` is None if the request only restores an existing lease on that node, because no
-        vote is taken in that case.
+        The reply counts as the node's vote in `round_`. If the client already holds the lock and is
+        only restoring it on this node, there is no vote and `round_` is None.
         """
         node_state = contender.node_states[index]
         if isinstance(reply, list) and reply[0] >= 0:
@@ -420,9 +420,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 self._send_fencing_token_to_late_node(contender, index)
             if round_ is None:
                 return
-            # Each node is sent this request only once. If a server replies that the caller already
-            # holds the lock, it received the request twice, so it must be listed under two
-            # addresses.
+            # The client sends this request once to each node address. If a server replies that the
+            # caller already holds the lock, that server has received the request twice. This means
+            # that two of the configured addresses point to the same server.
             is_duplicate = isinstance(result, Granted) and bool(reply[3])
             if is_duplicate:
                 label = self._nodes[index].label
@@ -443,8 +443,10 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     ) -> float | NotOwned:
         """Extend the lease and store its fencing token on a majority of the nodes.
 
-        Return the new deadline. If `repair` is true and a slow node reports the lease as missing
-        after the vote has succeeded, restore the lease on that node immediately.
+        Return the lease's new deadline, or `NotOwned` if too few nodes still have the lease.
+
+        A slow node may report the lease as missing after a majority has already extended it. If
+        `repair` is true, restore the lease on that node immediately.
         """
         sent_at = clock.now()
         round_: VotingRound[int | str | None] = VotingRound(len(self._nodes), timeout)

@@ -15,13 +15,13 @@ class NodeAcquisitionState:
     def __init__(self, acquisition: Acquisition[AcquisitionState]) -> None:
         self.acquisition = acquisition
         self.needs_release = False
-        """Whether the node may have the lease.
+        """Whether the node may be storing this lease, and must therefore be sent a release.
 
-        This is true if the node's last reply showed the lease, or if an acquire request has not
-        been answered.
+        This is true if the node's last reply said that the lease is held, or if the node has not
+        answered an acquire request.
         """
-        # True if the quorum's fencing token could not be sent to this node, because the client was
-        # still connecting to it.
+        # True if this node missed the confirm request, which carries the lease's fencing token,
+        # because the client was still connecting to the node.
         self.missed_confirm = False
         self._acquire_future: asyncio.Future[Any] | None = None
         self._acquire_call: AcquireCall | None = None
@@ -58,14 +58,14 @@ class NodeAcquisitionState:
     def mark_lease_missing(self) -> None:
         """Record that the node reported the lease as missing.
 
-        If an acquire request is still pending, the node may yet grant the lease, so it still needs
-        a release.
+        The client normally has nothing to release on such a node. However, if an acquire request is
+        still pending, the node may grant the lease later, so the client must still send a release.
         """
         self.needs_release = self.is_acquiring
 
 
 class QuorumContender:
-    """The per-node state of one Redlock acquisition, and the quorum's fencing token."""
+    """One Redlock acquisition, with its fencing token and its state on each node."""
 
     def __init__(self, name: str, token: str, node_count: int, *, is_shared: bool) -> None:
         self.is_shared = is_shared

@@ -57,8 +57,9 @@ class QuorumNode:
             channel=channel,
             request_timeout=request_timeout,
             on_publish_denied=noop,  # Redlock sends no notifications, so it does not need PUBLISH.
-            # Do not retry the permission check. A node that is read-only or out of memory should
-            # count as failed immediately.
+            # The executor tests its permissions before it first uses a node, and normally retries
+            # the test if the node is read-only or out of memory. In a quorum, such a node should
+            # count as failed immediately, so run the test without retries.
             probe_once=True,
         )
         # The start time and future of each unanswered request, oldest first.
@@ -164,8 +165,8 @@ class QuorumNode:
         self, reply: list[Any] | LockError | TransientError, requested_at: float
     ) -> None:
         now = self._loop.time()
-        # A key that has the wrong type, or that the Redis user may not access, does not affect
-        # other locks, so the server still counts as healthy.
+        # A list is a successful reply. A "wrong type" or "key access denied" error affects only one
+        # lock, so the server counts as healthy after those errors too.
         if isinstance(reply, list | WrongLockTypeError) or is_key_denied(reply):
             self._last_reply_at = now
             self._failure_count, self._retry_at = 0, 0.0

@@ -70,9 +70,9 @@ class VoteTally:
 class VotingRound(Generic[_T]):
     """Collects votes until a majority agrees, a majority is impossible, or the time is up.
 
-    If a majority has replied after `t` seconds without deciding the outcome, the round waits at
-    most another `t + _GRACE_S` seconds. This grace period keeps one hung node from slowing down
-    every operation.
+    Suppose that a majority of the nodes has replied after `t` seconds, but their votes are split.
+    The remaining nodes then get a grace period of at most `t + _GRACE_S` seconds to reply. Without
+    this limit, one hung node would make such a round last for the full `timeout`.
 
     Args:
         node_count: The number of nodes in the quorum.
