@@ -28,7 +28,8 @@ _SCHEME_PATTERN: Final = re.compile(r"(?:jdbc:)?([a-z][\w+.-]*)://", re.ASCII | 
 # rejects passwords that contain a bracket, and host lists that include an IPv6 address.
 _URL_PATTERN: Final = re.compile(r"([^:]+)://([^/?#]*)([^?#]*)(?:\?([^#]*))?(#.*)?")
 _ENCODING_HINT: Final = (
-    "special characters in the user name and password must be percent-encoded, such as %2F for '/'"
+    "special characters in the user name and password must be percent-encoded "
+    "(for example, write '/' as %2F)"
 )
 TLS_HINT: Final = (
     "if this persists, check that the client and the server agree on whether to use TLS"
@@ -135,7 +136,7 @@ def normalize_url(url: object) -> str:
     if not (scheme := _SCHEME_PATTERN.match(text)):
         if not isinstance(url, str):
             raise TypeError(
-                "The URL must be a URL object or a str such as redis://host:6379; got "
+                "The URL must be a string, such as 'redis://host:6379', or a URL object; got "
                 f"{type(url).__qualname__}"
             )
         raise ValueError(
@@ -170,8 +171,8 @@ def parse_url(url: str, *, default_port: int, example: str) -> ParsedUrl:
         raise make_url_error("the scheme is repeated; write it only before the first host", example)
     if password == "***":
         raise ValueError(
-            "Invalid URL: the password is masked as '***'. Pass a SQLAlchemy URL object itself "
-            "instead of converting it with str()."
+            "Invalid URL: the password is masked as '***'. This happens when a SQLAlchemy URL "
+            "object is converted with str(). Pass the URL object directly instead."
         )
     try:
         endpoints = [parse_endpoint(host, default_port) for host in hosts.split(",") if hosts]
@@ -193,7 +194,7 @@ def parse_endpoint(text: str, default_port: int) -> Endpoint:
     Raises:
         ValueError: The text is invalid. The message says whether the host or the port is wrong.
     """
-    problem = "a host is not a valid name or address (an IPv6 address needs brackets)"
+    problem = "a host name or IP address is invalid (IPv6 addresses must be in square brackets)"
     try:
         parts = urlsplit(f"//{text}")
         host = unquote(parts.hostname or "")
@@ -201,7 +202,7 @@ def parse_endpoint(text: str, default_port: int) -> Endpoint:
             raise ValueError
         if not host.startswith("/") and not re.fullmatch(rb"[\w.:%-]*", host.encode("idna")):
             raise ValueError
-        problem = "a port is not a number from 1 to 65535"
+        problem = "ports must be numbers from 1 to 65535"
         if parts.port == 0:
             raise ValueError
     except ValueError:
@@ -277,7 +278,10 @@ def _load_tls_files(
             context.load_cert_chain(cert_file, key_file, password=key_password)
     except OSError as error:
         raise url.make_option_error(
-            name, f"cannot be loaded ({error.strerror}); use PEM files and an unencrypted key"
+            name,
+            f"refers to a certificate that cannot be loaded ({error.strerror}). Check that the "
+            "certificate and its private key, if any, are PEM files. If the key is encrypted, "
+            "decrypt it, or on PostgreSQL set the 'sslpassword' parameter",
         ) from None
     return context
 
@@ -323,5 +327,8 @@ def _make_option_error(options: Mapping[str, str], name: str, problem: str) -> V
     if any("@" in key + value for key, value in options.items() if not key.endswith(logins)):
         return ValueError(f"Invalid URL: it contains an '@' after a '?'; {_ENCODING_HINT}")
     if previous.endswith("password") and not name.startswith(("ssl", "sentinel_")):
-        return ValueError(f"Invalid URL: the parameter after the password {problem}")
+        return ValueError(
+            f"Invalid URL: the parameter after the password {problem}. "
+            "If the password contains '&', percent-encode that character as %26."
+        )
     return ValueError(f"Invalid URL: the {name!r} parameter {problem}")

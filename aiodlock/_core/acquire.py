@@ -69,7 +69,9 @@ _STANDBY_POLL_INTERVAL_S: Final = 0.9
 _EXPIRY_SLACK_S: Final = 0.002
 
 
-LATE_GRANT_ERROR: Final = TransientError("the lease expired before the response arrived")
+LATE_GRANT_ERROR: Final = TransientError(
+    "the lock was granted, but its TTL expired before the server's response arrived"
+)
 _NO_RESPONSE_ERROR: Final = TransientError("no response to this client's earlier requests")
 
 
@@ -724,7 +726,9 @@ def warn_if_long_wait_or_no_ttl(name: str, refused: Refused, waited_s: float) ->
     holder, ttl_left = tokens.describe_holder(refused.value), refused.ttl_left
     remaining = "without a TTL" if ttl_left is None else f"with {ttl_left:.1f} s left"
     if refused.is_guarded:
-        remaining = "until the transaction that called guard() ends (see `aiodlock show`)"
+        remaining = (
+            "until the transaction that called guard() ends. Run `aiodlock show` for details."
+        )
     _log.warning(
         "Still waiting for lock %r after %.0f s: held by %s %s",
         name,

@@ -303,7 +303,8 @@ class LockSnapshot(NamedTuple):
 def make_wrong_type_error(name: str) -> WrongLockTypeError:
     """Build the error for a lock whose key holds other data or a different type of lock."""
     return WrongLockTypeError(
-        f"The key for lock {name!r} holds other data or a different type of lock; use another name",
+        f"The key for lock {name!r} contains unrelated data or a different type of lock. "
+        "Use another lock name.",
         name=name,
     )
 
@@ -695,7 +696,8 @@ class BackendFactory(ABC):
         """Set `failover_grace`, or raise `UnsupportedFeatureError` if the backend lacks it."""
         raise UnsupportedFeatureError(
             "failover_grace is not supported by this backend: it requires a single Redis server "
-            "or Sentinel. See the safety guarantees for how other backends survive a failure."
+            "or Sentinel. Remove this option. The 'Safety guarantees' page of the documentation "
+            "explains how this backend handles server failures."
         )
 
     def check_ttl(self, ttl: float) -> float:
@@ -737,8 +739,8 @@ class BackendFactory(ABC):
             UnsupportedFeatureError: The backend does not support `max_stall`.
         """
         raise UnsupportedFeatureError(
-            "max_stall is not supported by this backend: it requires a Redis or PostgreSQL URL. "
-            "Use run_in_thread() for blocking code, or choose a longer ttl."
+            "max_stall is not supported by this backend: the option requires a Redis or PostgreSQL "
+            "URL. Instead, run blocking code with run_in_thread(), or increase 'ttl'."
         )
 
     # The following methods are optional. By default, they do nothing.

@@ -118,8 +118,9 @@ class Call(Generic[_T]):
         """
         if not can_wait():
             raise RuntimeError(
-                "Cannot make a blocking call from aiodlock's background thread, such as in an "
-                "observer, or while the interpreter is shutting down"
+                "Cannot make a blocking call from aiodlock's background thread or during "
+                "interpreter shutdown. Observers run in the background thread, so an observer must "
+                "leave blocking calls to one of your own threads."
             )
         self._start_and_wait()
         if self._has_result:
@@ -349,7 +350,10 @@ def _run_loop(started: _Event, errors: list[Exception]) -> None:
         # Keep running, because every lease and every waiting thread depends on the loop.
         with contextlib.suppress(KeyboardInterrupt, SystemExit):
             loop.run_forever()
-        _log.error("Ignored an attempt by a callback to stop aiodlock's background thread")
+        _log.error(
+            "A callback tried to stop aiodlock's background thread, for example by raising "
+            "SystemExit. The thread is still running."
+        )
 
 
 def _start_native_thread(target: Callable[[], None], *, name: str) -> None:

@@ -319,7 +319,9 @@ class LeaseController:
     async def downgrade(self) -> None:
         """Implement `Lease.downgrade`."""
         if tokens.parse_access_mode(self.token) != "writing":
-            raise RuntimeError(f"Cannot downgrade the lease on {self.name!r}: not a write lock")
+            raise RuntimeError(
+                f"Cannot downgrade the lease on {self.name!r}: the lock is not a write lock"
+            )
         self.check_event_loop()
         self.check()
         backend = self._context.backend
@@ -451,7 +453,8 @@ class LeaseController:
         self.acquisition.handed_over = Acquisition(self.name, tokens.parse_owner_token(ticket))
         self._ticket_expires_at = clock.now() + ttl_ms / 1000
         await self._end_lease_with_request(
-            backend.hand_over(self, ticket, ttl_ms=ttl_ms, timeout=timeout)
+            backend.hand_over(self, ticket, ttl_ms=ttl_ms, timeout=timeout),
+            f"Failed to hand over lock {self.name!r}",
         )
 
     async def store_result(self, result: OnceResult) -> None:
@@ -462,7 +465,10 @@ class LeaseController:
                 may still have stored the result.
         """
         self._unstored_result = result
-        await self._end_lease_with_request(self._store_result_on_server(result))
+        await self._end_lease_with_request(
+            self._store_result_on_server(result),
+            f"Failed to store the once() result for {self.name!r}",
+        )
 
     async def _store_result_on_server(self, result: OnceResult) -> NotOwned | None:
         backend = self._context.backend
@@ -471,11 +477,13 @@ class LeaseController:
         self._unstored_result = None
         return not_owned
 
-    async def _end_lease_with_request(self, request: Awaitable[NotOwned | None]) -> None:
+    async def _end_lease_with_request(
+        self, request: Awaitable[NotOwned | None], failure_message: str
+    ) -> None:
         """End the lease with `request`, which hands the lock over or stores a `once()` result."""
         self.mark_released()
         self._context.stop_extending(self)
-        with translate_errors(f"Failed to end the lease on {self.name!r}", name=self.name):
+        with translate_errors(failure_message, name=self.name):
             not_owned = await request
         if not_owned is not None:
             raise self.make_lost_error(self._machine.classify_loss(not_owned.value))
@@ -583,7 +591,10 @@ class LeaseController:
     def check_event_loop(self) -> None:
         """Raise `RuntimeError` unless called from the lease's own event loop."""
         if get_running_loop_or_none() is not self.loop:
-            raise RuntimeError(f"The lease on {self.name!r} belongs to a different event loop")
+            raise RuntimeError(
+                f"The lease on {self.name!r} belongs to a different event loop. "
+                "Use the lease only in the loop that acquired it."
+            )
 
     def make_lost_error(self, reason: LostReason | None = None) -> LeaseLostError:
         """Build a `LeaseLostError` for `reason`, which defaults to the recorded reason."""

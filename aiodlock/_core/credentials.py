@@ -38,7 +38,7 @@ class Credentials:
             return cls(password)
         if not isinstance(password, str):
             raise TypeError(
-                f"password must be a str or a function; got {type(password).__qualname__}"
+                f"'password' must be a str or a function; got {type(password).__qualname__}"
             )
 
         async def get_password() -> str:
@@ -103,8 +103,9 @@ def _get_provider_method(provider: object) -> Callable[[], Any]:
 
     if not isinstance(provider, CredentialProvider):
         raise TypeError(
-            "credential_provider must be a redis.credentials.CredentialProvider (use 'password' "
-            f"for a function); got {type(provider).__qualname__}"
+            "credential_provider must be a redis.credentials.CredentialProvider; "
+            f"got {type(provider).__qualname__}. "
+            "To use a function, pass it as the 'password' argument."
         )
     # Use `get_credentials_async` only if the provider overrides it. The default implementation logs
     # a warning and calls the blocking `get_credentials`. In redis-py 5.2, the base class has no

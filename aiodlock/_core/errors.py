@@ -15,7 +15,7 @@ class LostReason(enum.StrEnum):
         STOLEN: The lock now has a different owner, or its key holds other data.
         DELETED: The lock was deleted before its TTL expired, for example by `break_lock()`.
         UNREACHABLE: The server did not confirm an extension before the deadline.
-        LOOP_STALLED: The event loop was blocked past the deadline.
+        LOOP_STALLED: The event loop was blocked, so the lease was not extended in time.
         MAX_HOLD: The lease reached its `max_hold` limit.
         CLOSED: The client was closed, or this process inherited the lease through a fork.
         ADOPTED: The ticket passed to `adopt()` was already adopted.
@@ -42,11 +42,13 @@ LOST_REASON_MESSAGES: Final = {
     LostReason.STOLEN: "the lock now has a different owner",
     LostReason.DELETED: "the lock was deleted before its TTL expired",
     LostReason.UNREACHABLE: "the server did not confirm an extension before the deadline",
-    LostReason.LOOP_STALLED: "the event loop was blocked past the deadline",
+    LostReason.LOOP_STALLED: "the event loop was blocked, so the lease was not extended in time",
     LostReason.MAX_HOLD: "the 'max_hold' limit was reached",
-    LostReason.CLOSED: "the client was closed, or the lease was inherited through a fork",
-    LostReason.ADOPTED: "the ticket has already been used",
-    LostReason.TOO_LITTLE_TIME: "it has less time left than the 'min_left' passed to check()",
+    LostReason.CLOSED: (
+        "the client was closed, or the lease belongs to the parent of this forked process"
+    ),
+    LostReason.ADOPTED: "the hand-over ticket has already been used",
+    LostReason.TOO_LITTLE_TIME: "the time remaining is less than check()'s 'min_left' argument",
     LostReason.UNKNOWN: "the cause was not recorded",
 }
 

@@ -215,11 +215,11 @@ class EventDispatcher:
                 if (index, method) not in self._failed_methods:
                     self._failed_methods.add((index, method))
                     _log.exception(
-                        "Observer method %s() failed; lock %r is not affected. "
-                        "This client will not log further errors from this method of %s.",
+                        "Observer method %s() of %s failed. Lock %r is not affected. "
+                        "This client will not log further errors from this method.",
                         method,
-                        event.name,
                         type(observer).__name__,
+                        event.name,
                         extra=_build_log_fields(event),
                     )
 

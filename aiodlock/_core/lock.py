@@ -399,8 +399,8 @@ def pop_entry_for_exiting_block(
         return entries.pop()
     noun = describe_current_owner()
     raise RuntimeError(
-        f"Cannot determine which lease to release: lock {lock_name!r} was entered {len(entries)} "
-        f"times by other {noun}s, but not by the {noun} that is exiting it. "
+        f"Cannot determine which lease to release: this {noun} is exiting a block for lock "
+        f"{lock_name!r}, but all {len(entries)} open blocks were entered by other {noun}s. "
         f"Use `{get_with_keyword()} lock.acquire()`, or create a separate lock object for each "
         f"{noun}."
     )

@@ -77,7 +77,8 @@ class LockPolicy:
             if is_held_by_caller and waits_indefinitely and controller.is_held_indefinitely:
                 raise RuntimeError(
                     f"Deadlock: this {describe_current_owner()} already holds lock "
-                    f"{acquisition.name!r}; use reentrant=True to acquire it more than once"
+                    f"{acquisition.name!r}. To acquire the lock again while holding it, pass "
+                    "reentrant=True to both the outer and the inner lock."
                 )
 
 

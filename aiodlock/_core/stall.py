@@ -283,7 +283,8 @@ class StallGuard:
                             await self._wakeup.wait()
         except Exception:
             _log.exception(
-                "Unexpected error in the background thread; max_stall no longer has any effect"
+                "The background thread for the 'max_stall' option stopped after an unexpected "
+                "error. Leases will no longer be renewed while the event loop is blocked."
             )
 
     async def _discard_all(self) -> None:
@@ -397,9 +398,10 @@ class StallGuard:
         frames, blocked_s = _capture_stack(thread_id), clock.now() - stalled_at
         self._log_in_thread(
             lambda: _log.warning(
-                "Extending the lease on %r and any other overdue leases from a thread, because the "
-                "event loop has been blocked for %.1f s (max_stall=%g). Move the blocking call to "
-                "run_in_thread(). Stack of the event loop (most recent call last):\n%s",
+                "A background thread is extending the lease on %r and any other leases that are "
+                "due for renewal, because the event loop has been blocked for %.1f s "
+                "(max_stall=%g). Use run_in_thread() to run the blocking call. "
+                "Stack of the event loop (most recent call last):\n%s",
                 controller.name,
                 blocked_s,
                 self._max_stall,

@@ -246,7 +246,9 @@ class HandOverTicket(NamedTuple):
                 return cls(validate_name(name), value)
         except ValueError:
             pass
-        raise ValueError(f"{requirement}; got an invalid str of {len(text)} characters")
+        raise ValueError(
+            f"{requirement}; got a string of {len(text)} characters that is not a valid ticket"
+        )
 
     @classmethod
     def create(cls, name: str, holder: str, fencing_token: int) -> HandOverTicket:

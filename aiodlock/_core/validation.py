@@ -105,7 +105,7 @@ def validate_seconds(
         TypeError: `value` has another type. This includes bool and Decimal.
         ValueError: `value` is NaN or out of bounds.
     """
-    requirement = f"a number of seconds or a timedelta, at least {minimum:g}"
+    requirement = f"a number of seconds or a timedelta, and must be at least {minimum:g}"
     if maximum != math.inf:
         requirement += f" and at most {maximum:g}"
     seconds = to_seconds(value)

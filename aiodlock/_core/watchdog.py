@@ -300,7 +300,7 @@ class Watchdog:
             try:
                 controller.expire_if_overdue()
             except Exception as error:  # An error for one lease must not affect the others.
-                message = f"Failed to report the loss of the lease on {controller.name!r}"
+                message = f"Unexpected error while marking the lease on {controller.name!r} as lost"
                 self._loop.call_exception_handler({"message": message, "exception": error})
         return [controller for controller in due if controller.due_tick is not None]
 

@@ -104,8 +104,8 @@ class NameTemplate:
             if not isinstance(value, str) and has_memory_address(f"{value} {value!r}"):
                 raise TypeError(
                     f"Template {self._text!r}: {{{field}}} puts a memory address in the lock name "
-                    f"({name[:80]!r}), so each process would use a different lock; "
-                    f"did you mean {{{field}.id}}?"
+                    f"({name[:80]!r}), so each process would use a different lock. "
+                    f"Use a value that is the same in every process, such as {{{field}.id}}."
                 )
 
     def _validate_fields(self, text: str) -> bool:
@@ -117,8 +117,8 @@ class NameTemplate:
             parts = list(string.Formatter().parse(text))
         except ValueError as error:
             raise ValueError(
-                f'Template {self._text!r} must be a format string like "order:{{order_id}}" '
-                f"(use {{{{ and }}}} for literal braces): {error}"
+                f'Template {self._text!r} must be a format string like "order:{{order_id}}". '
+                f"To include a literal brace, write {{{{ or }}}}. The error was: {error}"
             ) from None
         has_fields = False
         for _, field, spec, _ in parts:
@@ -164,9 +164,10 @@ class OnceNameTemplate(NameTemplate):
             )
         if not isinstance(value, str) and _SECRET_MASK in text:
             raise TypeError(
-                f"Template {self._text!r}: {{{field}}} contains a masked secret. All secrets are "
-                "formatted as the same asterisks, so unrelated calls would share a cached result. "
-                "Pass an ID or a hash instead."
+                f"Template {self._text!r}: {{{field}}} contains a masked secret, such as a "
+                f"pydantic SecretStr. Every such value is formatted as {_SECRET_MASK!r}, so "
+                "unrelated calls would share a cached result. Pass an ID or a hash of the secret "
+                "instead."
             )
         if not text.strip():
             raise ValueError(
@@ -222,8 +223,9 @@ class NameFunction:
         values = (*bound.args, *bound.kwargs.values())
         if any(isinstance(v, set | frozenset) and v and str(v) in name for v in values):
             raise TypeError(
-                f"{self._subject} put a set in the lock name. The order of a set differs between "
-                "processes, so each process would use a different lock name. Sort the set first."
+                f"{self._subject} returned a lock name that contains a set. The order of a set "
+                "differs between processes, so each process would use a different lock name. "
+                "Sort the set first."
             )
         if self._shares_results:
             self._reject_ambiguous_name(name, has_none=any(value is None for value in values))
@@ -233,13 +235,14 @@ class NameFunction:
         consequence = "so unrelated calls would share a cached result"
         if has_none and _NONE_PATTERN.search(name):
             raise TypeError(
-                f"{self._subject} put None in the lock name, {consequence}. Pass a value, or "
-                "replace None with other text in the name function."
+                f"{self._subject} put None in the lock name, {consequence}. Pass a value other "
+                "than None, or change the name function so that it uses other text for None."
             )
         if _SECRET_MASK in name:
             raise TypeError(
-                f"{self._subject} put a masked secret in the lock name, {consequence}. "
-                "Use an ID or a hash instead."
+                f"{self._subject} returned a lock name that contains a masked secret, such as a "
+                f"pydantic SecretStr. Every such value is formatted as {_SECRET_MASK!r}, "
+                f"{consequence}. Use an ID or a hash of the secret instead."
             )
         if not name.strip():
             raise ValueError(f"{self._subject} returned an empty name, {consequence}.")
@@ -263,7 +266,8 @@ class NameFunction:
             raise TypeError(
                 f"{self._subject} must take the same parameters as the decorated function "
                 f"({', '.join(self._signature.parameters)}): {error}. "
-                "To ignore some of them, end its parameter list with `*args, **kwargs`."
+                "To ignore parameters that you do not need, add `*args, **kwargs` to the name "
+                "function."
             ) from None
         # The name function receives its arguments by position, so reject one that lists the same
         # parameters in a different order. For example, if the decorated function is `f(tenant,
@@ -276,9 +280,9 @@ class NameFunction:
                 break
             if parameter.name != argument and parameter.name in self._signature.parameters:
                 raise TypeError(
-                    f"{self._subject} would receive {argument!r} as its parameter "
-                    f"{parameter.name!r}, because arguments are passed by position. List its "
-                    "parameters in the same order as the decorated function: "
+                    f"{self._subject} would receive the argument {argument!r} in its parameter "
+                    f"{parameter.name!r}, because arguments are passed by position. List the name "
+                    "function's parameters in the same order as those of the decorated function: "
                     f"{', '.join(self._signature.parameters)}."
                 )
 
@@ -340,8 +344,9 @@ def make_blocking_lock_decorator(
         # `decorate` itself. A later call such as `charge(42)` then runs `decorate(42)`.
         if not callable(function):
             raise TypeError(
-                "locked() must be given a name and then applied to a function, as in "
-                f'@locks.locked("customer:{{customer_id}}"); got {describe_value(function)}'
+                f"locked() can only decorate a function; got {describe_value(function)}. "
+                "If you wrote @locks.locked without parentheses, add a lock name, as in "
+                '@locks.locked("customer:{customer_id}").'
             )
         if (
             inspect.iscoroutinefunction(function)

@@ -273,9 +273,9 @@ def validate_async_function(
     """
     if not any(map(inspect.iscoroutinefunction, (function, type(function).__call__))):
         raise TypeError(
-            f"{caller_name} requires an async function that accepts {arguments_description} "
-            f"(wrap blocking code in `await aiodlock.run_in_thread(...)`); "
-            f"got {describe_value(function)}"
+            f"{caller_name} requires an async function that accepts {arguments_description}; "
+            f"got {describe_value(function)}. To run blocking code, call "
+            "`await aiodlock.run_in_thread(...)` from an async function."
         )
     try:
         get_signature(function).bind(*[None] * argument_count, **dict.fromkeys(keywords))

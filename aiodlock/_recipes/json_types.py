@@ -26,8 +26,8 @@ def validate_json_return_type(function: Callable[..., Any]) -> None:
     hint = get_signature(function).return_annotation
     for unsupported in _find_non_json_types(hint, _JSON_TYPES, namespace, []):
         raise TypeError(
-            f"once() stores results as JSON, which cannot restore {unsupported} in the return type "
-            f"of {getattr(function, '__name__', 'the function')}(). Pass the 'dumps' and 'loads' "
+            f"The return type of {getattr(function, '__name__', 'the function')}() uses "
+            f"{unsupported}, which once() cannot restore from JSON. Pass the 'dumps' and 'loads' "
             "arguments to once(). For a pydantic model, use dumps=Model.model_dump_json and "
             "loads=Model.model_validate_json."
         )

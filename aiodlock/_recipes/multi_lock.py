@@ -247,8 +247,8 @@ def _make_timeout_error_for_skipped_lock(
 ) -> LockTimeout:
     """Build the error for a lock that was skipped because `wait_timeout` had already passed."""
     return LockTimeout(
-        f"Timed out acquiring lock {name!r}: wait_timeout was used up by the first "
-        f"{acquired_count} of {total_count} locks",
+        f"Timed out acquiring lock {name!r}: wait_timeout expired after "
+        f"{acquired_count} of the {total_count} locks had been acquired",
         name=name,
         holder=None,
         ttl_left=None,

@@ -113,7 +113,8 @@ class OnceRunner:
         payload, type_tag = (dumped.encode(), "s") if isinstance(dumped, str) else (dumped, "b")
         if len(payload) > _MAX_RESULT_BYTES:
             raise ValueError(
-                f"the result must be at most {_MAX_RESULT_BYTES} bytes; got {len(payload)}"
+                f"the serialized result must be at most {_MAX_RESULT_BYTES} bytes; "
+                f"got {len(payload)}"
             )
         return f"{type_tag} {payload.decode(errors='surrogateescape')}"
 

@@ -23,13 +23,16 @@ _MAX_PERMITS: Final = 1_000_000_000
 # (access already held, access requested).
 _SELF_DEADLOCK_HINTS: Final[dict[tuple[Access | None, Access | None], str]] = {
     ("reading", "writing"): (
-        "a read lock cannot be upgraded, because two upgrading readers would deadlock; "
-        "release it first, or start with the write lock and call downgrade()"
+        "a read lock cannot be upgraded to a write lock. "
+        "Release the read lock first, or start with the write lock and call lease.downgrade()."
     ),
-    ("writing", "reading"): "to turn the write lock into a read lock, use await lease.downgrade()",
+    ("writing", "reading"): (
+        "a read lock cannot be acquired while the write lock is held. "
+        "To turn the write lock into a read lock, call lease.downgrade()."
+    ),
     ("reading", "reading"): (
-        "a writer is waiting for the task's first read lock, and a second read lock would queue "
-        "behind that writer; acquire the read lock only once"
+        "a writer is waiting for the first read lock to be released, and a second read lock would "
+        "queue behind that writer. Acquire the read lock only once."
     ),
     ("writing", "writing"): "acquire the lock only once",
     ("permit", "permit"): "the task holds all the permits; release one before acquiring another",

@@ -83,7 +83,7 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
         await wait_shielded(future, timeout=math.inf)
         if (error := future.exception()) is not None and not isinstance(error, LeaseLostError):
             _log.error(
-                "A function in run_in_thread() failed after its caller was cancelled: %s",
+                "The function passed to run_in_thread() failed after its caller was cancelled: %s",
                 error,
                 exc_info=error,
             )

@@ -155,7 +155,9 @@ def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379
         raise CommandError(f"{source}: {error}", ExitCode.USAGE) from None
     if len(urls) > 1 and not all(map(is_redis_url, urls)):
         raise CommandError(
-            "multiple URLs are supported only for a Redis quorum; pass a single URL", ExitCode.USAGE
+            "multiple URLs form a quorum (Redlock), which supports only Redis and Valkey; for"
+            " other backends, pass a single URL",
+            ExitCode.USAGE,
         )
     return urls
 

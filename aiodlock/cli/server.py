@@ -20,11 +20,11 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "server",
         help="run a local Redis or Valkey server for development",
         description="Run a Redis or Valkey server on 127.0.0.1 and print its URL. The server has"
-        " no password and does not persist data. This command runs the first executable that it"
-        " finds: the one named by $AIODLOCK_SERVER, valkey-server or redis-server on PATH, or the"
-        " Valkey build that is installed with aiodlock[embedded].",
-        epilog="Exit codes: 0 stopped by Ctrl-C, SIGTERM or SIGHUP; 64 usage error; 69 the server"
-        " could not start or exited unexpectedly.",
+        " no password and does not persist data. To choose the server executable, set"
+        " $AIODLOCK_SERVER. By default, this command looks for valkey-server or redis-server"
+        " on PATH, and falls back to the Valkey server that is installed with aiodlock[embedded].",
+        epilog="Exit codes: 0 if stopped by Ctrl-C, SIGTERM or SIGHUP; 64 for a usage error; 69 if"
+        " the server could not start or exited unexpectedly.",
     )
     parser.add_argument(
         "--port", type=int, default=6379, help="TCP port to listen on (default: %(default)s)"

@@ -227,7 +227,7 @@ class _LockErrorHandler:
 def _validate_timeout_status(timeout_status: object) -> None:
     if type(timeout_status) is not int or not 400 <= timeout_status <= 599:
         raise ValueError(
-            f"timeout_status must be an int from 400 to 599; got {describe_value(timeout_status)}"
+            f"'timeout_status' must be an int from 400 to 599; got {describe_value(timeout_status)}"
         )
 
 

@@ -84,7 +84,8 @@ def validate_name(name: str, parameter: str = "name") -> str:
         raise TypeError(f"{parameter!r} must be a str; got {describe_value(name)}")
     if not 0 < len(name.encode("utf-8", "surrogatepass")) <= _MAX_NAME_BYTES:
         raise ValueError(
-            f"{parameter!r} must be 1 to {_MAX_NAME_BYTES} UTF-8 bytes; got {describe_value(name)}"
+            f"{parameter!r} must be a non-empty str of at most {_MAX_NAME_BYTES} UTF-8 bytes; "
+            f"got {describe_value(name)}"
         )
     if has_memory_address(name):
         raise ValueError(

@@ -242,9 +242,9 @@ async def _warn_if_other_roles_have_access(adapter: SqlAdapter, table: str) -> N
     row = await adapter.fetch_one(build_other_roles_sql(adapter.placeholders[0]), (table,))
     if row and row[0]:
         _log.warning(
-            "These roles also have access to the new fence table %s: %s. A role that can change "
-            "the table can bypass or block the fence, so revoke the privileges of any role that "
-            "does not use it.",
+            "The new fence table %s is also accessible to these roles: %s. A role that can modify "
+            "the table can let stale writes through or block valid ones. Revoke access from any "
+            "role that does not need the table.",
             table,
             row[0],
         )

@@ -357,7 +357,8 @@ class Lock(RedisPyLock):
         _warned_clients.add(self.redis)
         name = decode_key(self._key)
         _log.warning(
-            "Lock %r has no timeout: it will never be released if its holder crashes",
+            "Lock %r has no timeout: it will never be released if its holder crashes. "
+            "To make the lock expire, pass the 'timeout' argument.",
             name,
             extra={"lock_name": name},
         )

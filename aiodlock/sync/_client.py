@@ -38,7 +38,7 @@ _EXIT_TIMEOUT_S: Final = 2.0
 # The options that exist only in the async API, and why.
 _ASYNC_ONLY_OPTIONS: Final = {
     "on_lost": "a thread cannot be cancelled. Call lease.check() to detect a lost lease",
-    "max_stall": "its leases are always extended by a background thread",
+    "max_stall": "the blocking client always extends leases from a background thread",
 }
 
 

@@ -106,7 +106,8 @@ async def paused(
         request_timeout=locks._request_timeout,
         label="other",
     )
-    with _simulate_outage(runtime, "this client is paused; use the client that paused() yields"):
+    message = "this client is paused; use the 'other' client from `async with paused(...) as other`"
+    with _simulate_outage(runtime, message):
         try:
             await _revoke_leases(
                 controllers, LostReason.LOOP_STALLED, release, runtime._acquire_loops

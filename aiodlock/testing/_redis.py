@@ -205,7 +205,10 @@ class LockServer:
     def _format_port_error(self) -> str:
         if (port := _parse_port_argument(self._server_args)) is not None:
             return f"Port {port} is already in use"
-        return f"Cannot start the server: every port tried was in use:\n{self._read_log_tail()}"
+        return (
+            "Cannot start the server: tried several ports, but all of them were in use. "
+            f"Server log:\n{self._read_log_tail()}"
+        )
 
     def _read_log_tail(self) -> str:
         return "\n".join(self._log_path.read_text(errors="replace").splitlines()[-15:])
@@ -249,7 +252,10 @@ def _find_free_port() -> int:
             with contextlib.suppress(OSError):
                 probe.bind(("127.0.0.1", port))
                 return port
-    raise RuntimeError(f"No free port from {FIRST_PORT} to {FIRST_PORT + PORT_COUNT - 1}")
+    raise RuntimeError(
+        f"Cannot find a free port for the server between {FIRST_PORT} and "
+        f"{FIRST_PORT + PORT_COUNT - 1}"
+    )
 
 
 def find_installed_server(

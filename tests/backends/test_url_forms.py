@@ -146,7 +146,7 @@ FORMS = {
     "Redis secret file": (" REDIS://:s3cret@{redis}/0\r\n", CONNECTS),
     "quoted in an env file": ('"redis://:s3cret@{redis}"', "quotes"),
     "Redis IPv6": ("redis://:s3cret@[::1]:{redis_port}", CONNECTS),
-    "IPv6 without brackets": ("redis://:s3cret@::1:6379", "needs brackets"),
+    "IPv6 without brackets": ("redis://:s3cret@::1:6379", "must be in square brackets"),
     "several Redis hosts": ("redis://:s3cret@a,b", "several hosts"),
     "Sentinel": ("redis+sentinel://:s3cret@[::1]:1,{sentinel}/locks/3?" + LOGIN, CONNECTS),
     "Sentinel without service": ("redis+sentinel://:s3cret@{sentinel}", "service name"),

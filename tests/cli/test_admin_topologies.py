@@ -187,7 +187,7 @@ async def test_admin_commands_exit_69_without_quorum_majority(
     for argv in (["ls"], ["show", "n"], ["wait", "n", "--wait", "0"], ["break", "n", "--yes"]):
         result = await quorum_cli(*argv)
         assert result.code == 69
-        assert "too few quorum nodes" in result.err
+        assert "too few Redlock nodes are reachable" in result.err
         assert result.err.count(f"redis://127.0.0.1:{nodes.servers[2].port}") == 1
 
 

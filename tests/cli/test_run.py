@@ -149,7 +149,7 @@ async def test_verbose_run_logs_each_step(server: LockServer) -> None:
     assert re.fullmatch(
         rf"aiodlock: acquired 'n' after [\d.]+ s, fencing token {out.strip()}, ttl 30 s", got
     )
-    assert ended == "aiodlock: the command exited with code 0; released 'n'"
+    assert ended == "aiodlock: the command exited with code 0; released lock 'n'"
 
 
 async def test_run_without_dashes_takes_the_rest_as_the_command(server: LockServer) -> None:
@@ -178,7 +178,7 @@ async def test_run_without_dashes_takes_the_rest_as_the_command(server: LockServ
         (["--ttl", "nan", "n", "--", "true"], "a duration such as"),
         (
             ["--ttl", "30", "--max-hold", "1", "n", "--", "true"],
-            "max_hold (which cannot be less than 'ttl')",
+            "max_hold must be at least 30 s (the value of 'ttl')",
         ),
         (["--hold-at-least", "0", "n", "--", "true"], "hold_at_least"),
         (["--prefix", "{", "n", "--", "true"], "prefix"),

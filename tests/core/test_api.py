@@ -956,7 +956,7 @@ async def test_locked_rejects_values_that_contain_a_memory_address(
     async def settle(account: Account, order: object) -> None:
         pytest.fail("without a lock")
 
-    with pytest.raises(TypeError, match=r"did you mean \{order\.id\}\?"):
+    with pytest.raises(TypeError, match=r"every process, such as \{order\.id\}\."):
         await settle(Account(5), value)
     assert await redis.keys() == []
 

@@ -78,8 +78,8 @@ def test_client_rejects_redis_py_without_an_internal(
     with pytest.raises(RuntimeError) as error:
         LockClient(Redis())
     assert str(error.value) == (
-        f"redis-py 8.99.0 is not supported: it has no {name.replace(':', '.')}. "
-        "Install another version: pip install 'redis>=5.2,<9,!=8.99.0'"
+        f"redis-py 8.99.0 is not supported: aiodlock needs {name.replace(':', '.')}, "
+        "which is missing. Install another version: pip install 'redis>=5.2,<9,!=8.99.0'"
     )
 
 
@@ -109,4 +109,4 @@ def test_missing_internals_do_not_break_imports_before_the_check() -> None:
         "import redis.asyncio; del redis.asyncio.connection.BaseParser, redis.client.NEVER_DECODE;"
         "import aiodlock._backends.redis.inspection; aiodlock.LockClient.from_url('redis://a')"
     )
-    assert "is not supported: it has no redis.asyncio.connection.BaseParser" in stderr
+    assert "is not supported: aiodlock needs redis.asyncio.connection.BaseParser" in stderr

@@ -391,7 +391,8 @@ def test_invalid_hold_at_least_is_rejected(
 ) -> None:
     """The message states the allowed range, which includes `max_hold` itself."""
     with pytest.raises(
-        error, match=r"hold_at_least.*must be a number of seconds or a timedelta, at least"
+        error,
+        match=r"hold_at_least.*must be a number of seconds or a timedelta, and must be at least",
     ):
         locks.lock("n", hold_at_least=hold_at_least, max_hold=30)
     assert locks.lock("n", hold_at_least=30, max_hold=30).ttl == 30

@@ -317,7 +317,7 @@ async def test_hand_over_without_a_reply_frees_the_lock(
     lease = await locks.lock("n").acquire()
     await redis.script_load(script_source("hand_over"))  # Otherwise only NOSCRIPT replies are lost.
     proxy.drop_replies(100, script_sha("hand_over"), close=True)
-    with pytest.raises(ServerUnreachable, match="Failed to end the lease"):
+    with pytest.raises(ServerUnreachable, match="Failed to hand over lock 'n'"):
         await lease.hand_over(within=TICKET_TTL_S)
     assert lease.state == "released"
     await wait_until(lambda: is_clean(redis, ignore_tombstones=True), 0.2)

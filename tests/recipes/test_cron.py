@@ -647,8 +647,8 @@ def test_timezone_may_be_an_object_and_defaults_to_utc(zone: object, utc_hour: i
         ({"grace": 0}, ValueError, "grace .* at least 1"),
         ({"grace": 367 * 86_400}, ValueError, "grace .* at most"),
         ({"every": 60}, ValueError, "not both"),
-        ({"cron": None, "grace": 60}, ValueError, "require 'cron'"),
-        ({"cron": None, "timezone": "UTC"}, ValueError, "require 'cron'"),
+        ({"cron": None, "grace": 60}, ValueError, "only be used with 'cron'"),
+        ({"cron": None, "timezone": "UTC"}, ValueError, "only be used with 'cron'"),
         ({"name": "x" * 507}, ValueError, "at most 506"),
     ],
 )

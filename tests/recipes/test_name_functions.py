@@ -42,7 +42,7 @@ def test_blocking_decorator_accepts_a_name_function(server: LockServer) -> None:
 
 def test_blocking_decorator_without_parentheses_fails_at_the_first_call() -> None:
     settle: Any = sync.LockClient.from_url("memory://").locked(lambda order: order)
-    with pytest.raises(TypeError, match="must be given a name"):
+    with pytest.raises(TypeError, match="without parentheses, add a lock name"):
         settle(7)
 
 
@@ -53,7 +53,7 @@ def test_blocking_decorator_without_parentheses_fails_at_the_first_call() -> Non
         ("locked", lambda value: value, "", ValueError, "non-empty"),
         ("locked", lambda value: value, "x" * 513, ValueError, "at most 512"),
         ("locked", "n:{}".format, object(), ValueError, "memory address"),
-        ("locked", "n:{}".format, {"a", "b"}, TypeError, "put a set"),
+        ("locked", "n:{}".format, {"a", "b"}, TypeError, "name that contains a set"),
         ("once", "n:{}".format, object(), ValueError, "memory address"),
         ("once", "n_{}".format, None, TypeError, "put None"),
         ("once", "n:{}".format, SecretStr("key"), TypeError, "masked secret"),
@@ -83,7 +83,7 @@ def test_unsuitable_name_function_is_rejected_when_decorating() -> None:
     locks: Any = LockClient.from_url("memory://")
     with pytest.raises(TypeError, match=r"as the decorated function \(order, amount\)"):
         locks.locked(lambda order: f"order:{order}")(charge)
-    with pytest.raises(TypeError, match="would receive 'order' as its parameter 'amount'"):
+    with pytest.raises(TypeError, match="receive the argument 'order' in its parameter 'amount'"):
         locks.locked(lambda amount, *_: f"amount:{amount}")(charge)
     with pytest.raises(TypeError, match="synchronous function"):
         locks.locked(charge)

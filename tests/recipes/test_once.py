@@ -253,7 +253,8 @@ async def test_observer_distinguishes_runs_from_cached_results(make_client: Make
 def test_invalid_arguments_are_rejected_at_decoration() -> None:
     locks = LockClient.from_url("memory://")
     with pytest.raises(
-        ValueError, match=r"keep must be a number of seconds or a timedelta, at least 0\.1"
+        ValueError,
+        match=r"keep must be a number of seconds or a timedelta, and must be at least 0\.1",
     ):
         locks.once("n", keep=0)
     with pytest.raises(TypeError, match=r"@locks.once\("):
@@ -313,7 +314,7 @@ async def test_return_type_that_json_cannot_restore_is_rejected(locks: LockClien
     hints: list[object] = [Receipt, "Receipt", list["Receipt"], Receipt | None, Invoice, bytes]
     hints += [tuple[int, int], dict[int, int], Annotated[set[str], ""], NewType("Id", uuid.UUID)]
     for hint in hints:
-        with pytest.raises(TypeError, match=r"return type of charge\(\)\. Pass the 'dumps'"):
+        with pytest.raises(TypeError, match=r"return type of charge\(\) uses .+ Pass the 'dumps'"):
             locks.once("n", keep=60)(make_function_returning(hint))
     once = locks.once(
         "n", keep=60, dumps=Receipt.model_dump_json, loads=Receipt.model_validate_json
@@ -336,7 +337,7 @@ async def test_forward_reference_is_checked_before_the_function_runs(locks: Lock
     class Later: ...
 
     for _ in range(2):
-        with pytest.raises(TypeError, match="cannot restore Later"):
+        with pytest.raises(TypeError, match=r"uses Later, which once\(\) cannot restore"):
             await charge()
 
 

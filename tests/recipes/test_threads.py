@@ -125,7 +125,7 @@ async def test_cancellation_skips_a_queued_function_and_logs_a_failure(
     await wait_until(running.cancelled)
     assert not await run_in_thread(skipped.is_set)
     assert caplog.messages == [
-        "A function in run_in_thread() failed after its caller was cancelled: disk full"
+        "The function passed to run_in_thread() failed after its caller was cancelled: disk full"
     ]
 
 

@@ -306,7 +306,7 @@ def test_background_loop_survives_a_callback_that_exits(
 
     background_loop.get_loop().call_soon_threadsafe(exit_process)
     assert locks.lock("a").acquire().release()
-    assert "Ignored an attempt by a callback" in caplog.text
+    assert "A callback tried to stop aiodlock's background thread" in caplog.text
 
 
 # Closing

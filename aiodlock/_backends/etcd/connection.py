@@ -236,7 +236,10 @@ class EtcdGateway:
             return {}
         if code in (_INVALID_ARGUMENT, _PERMISSION_DENIED, OUT_OF_RANGE, _UNAUTHENTICATED):
             if code != OUT_OF_RANGE:
-                message += "; the URL must include a user who can write to the key prefix"
+                message += (
+                    "; check the username and password in the URL, and make sure that the user "
+                    "can write to keys under the client's prefix"
+                )
             raise NotAllowedError(f"etcd rejected the request: {message}", name="")
         if message.endswith("space exceeded"):
             message += "; compact and defragment etcd, then run `etcdctl alarm disarm`"

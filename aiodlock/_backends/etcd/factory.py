@@ -13,7 +13,7 @@ from .backend import EtcdBackend
 from .connection import EtcdGateway
 
 _EXAMPLE_URL: Final = "etcd://user:password@a:2379,b:2379,c:2379"
-_UNSUPPORTED_REASON: Final = "it is not implemented for etcd; use Redis or PostgreSQL"
+_UNSUPPORTED_REASON: Final = "the feature is not implemented for etcd; use Redis or PostgreSQL"
 
 
 class EtcdFactory(BackendFactory):

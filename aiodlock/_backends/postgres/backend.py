@@ -411,9 +411,9 @@ def _make_acquire_error(
         return make_wrong_type_error(acquisition.name)
     if status == "invalid counter":
         return WrongLockTypeError(
-            f"Cannot issue a fencing token for lock {acquisition.name!r}: its counter (the "
-            "'fence' column in aiodlock_lease) is about to overflow. To reset the counter, set it "
-            "to 0. New tokens will then be based on the server's clock.",
+            f"Cannot issue a fencing token for lock {acquisition.name!r}: its counter is about to "
+            "overflow. Set the 'fence' column to 0 in this lock's row of the aiodlock_lease table. "
+            "New tokens will then be based on the server's clock.",
             name=acquisition.name,
         )
     if status == "guarded":

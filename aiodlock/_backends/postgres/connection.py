@@ -33,7 +33,7 @@ _DENIED_SQLSTATES: Final = ("28", "3D000", "3F000", "42501", "42704", "22023")
 # Hints for the user, keyed by SQLSTATE, for when the server is reachable but cannot store locks.
 _HINTS: Final = {
     "25006": "connect to the primary, and check that default_transaction_read_only is off",
-    "0A000": "aiodlock requires PostgreSQL itself and does not support compatible databases",
+    "0A000": "aiodlock supports only PostgreSQL, not other PostgreSQL-compatible databases",
 }
 # PgBouncer uses one SQLSTATE for all errors, so a rejected login is recognized by its message.
 _POOLER_DENIED_PATTERN: Final = re.compile("authentication failed|no such|unsupported startup")
@@ -88,9 +88,9 @@ class PostgresDatabase:
         if self._should_warn:
             self._should_warn = False
             _log.warning(
-                "asyncpg does not support channel_binding=require, so the certificate and host "
-                "name of %s are verified instead. To remove this warning, replace that parameter "
-                "with sslmode=verify-full.",
+                "asyncpg does not support channel_binding=require, so aiodlock verifies the "
+                "certificate and host name of %s instead. To silence this warning, replace "
+                "channel_binding=require with sslmode=verify-full in the URL.",
                 self.address,
             )
         try:
@@ -187,8 +187,9 @@ def translate_error(error: BaseException, name: str) -> NotAllowedError | Transi
     translated: NotAllowedError | TransientError
     if sqlstate in _MISSING_SCHEMA_SQLSTATES:
         translated = NotAllowedError(
-            "This database is not set up for locks; run `aiodlock postgres create`, or put the "
-            f"output of `aiodlock postgres sql` into a migration ({message})",
+            "This database is not set up for locks. Run `aiodlock postgres create`, or add the "
+            "output of `aiodlock postgres sql` to a migration. "
+            f"PostgreSQL reported: {message}",
             name=name,
         )
     elif (
@@ -208,8 +209,8 @@ def translate_error(error: BaseException, name: str) -> NotAllowedError | Transi
     # The original error does not say which file is missing, so list the candidates.
     elif isinstance(error, FileNotFoundError):
         translated = TransientError(
-            "file not found; check the Unix socket path and the 'sslrootcert', 'sslcert' and "
-            "'sslkey' URL parameters"
+            "a file needed to connect to PostgreSQL was not found; check the Unix socket path and "
+            "the 'sslrootcert', 'sslcert' and 'sslkey' URL parameters"
         )
     else:
         translated = TransientError(

@@ -60,8 +60,8 @@ def check_redis_py_internals(names: tuple[str, ...] = INTERNALS, oldest: str = "
             pkgutil.resolve_name(name)
         except (AttributeError, ImportError):
             raise RuntimeError(
-                f"redis-py {redis.__version__} is not supported: it has no "
-                f"{name.replace(':', '.')}. Install another version: "
+                f"redis-py {redis.__version__} is not supported: aiodlock needs "
+                f"{name.replace(':', '.')}, which is missing. Install another version: "
                 f"pip install 'redis>={oldest},<9,!={redis.__version__}'"
             ) from None
 

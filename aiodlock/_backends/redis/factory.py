@@ -301,8 +301,8 @@ def create_quorum_node_factories(nodes: object) -> list[RedisFactory]:
     ]
     if any(isinstance(factory.redis, RedisCluster) for factory in factories):
         raise ValueError(
-            f"{usage}, got a RedisCluster. A cluster cannot be a quorum node, because a failover "
-            "can lose a granted lock."
+            f"{usage}, but one of the nodes is a Redis Cluster. A cluster can lose locks during a "
+            "failover. Use a standalone server for each node."
         )
     addresses = [factory.address for factory in factories]
     duplicates = {address for address in addresses if addresses.count(address) > 1}
@@ -343,8 +343,9 @@ def validate_client(redis: object) -> Redis | RedisCluster:
     if not isinstance(redis, Redis | RedisCluster) or isinstance(redis, Pipeline):
         # Show only the type of the argument, because its value may be a URL with a password.
         raise TypeError(
-            "LockClient requires a redis.asyncio.Redis or RedisCluster (use LockClient.from_url() "
-            f"for a URL); got {type(redis).__module__}.{type(redis).__qualname__}"
+            "LockClient requires a redis.asyncio.Redis or RedisCluster; "
+            f"got {type(redis).__module__}.{type(redis).__qualname__}. "
+            "To connect with a URL, use LockClient.from_url()."
         )
     if isinstance(redis, RedisCluster):
         check_cluster_support()
@@ -393,8 +394,8 @@ def copy_with_new_pool(redis: Redis | RedisCluster) -> Redis:
     """
     if isinstance(redis, RedisCluster) or isinstance(redis.connection_pool, SentinelConnectionPool):
         raise RuntimeError(
-            "A Redis Cluster or Sentinel client cannot be used after a fork; create a new client "
-            "and LockClient in the child process"
+            "A Redis Cluster or Sentinel client cannot be used after a fork. Create a new "
+            "redis-py client and a new LockClient in the child process."
         )
     pool = redis.connection_pool
     # Use `__class__` instead of `type()`. A tracing library may have wrapped the client or the pool

@@ -70,8 +70,8 @@ That version first runs `grace_term.lua`, which detects a failover or restart.
 """
 
 CLUSTER_UNSUPPORTED_REASON: Final = (
-    "in Redis Cluster, a primary that was replaced can keep granting locks for an unknown time. "
-    "Use a single server or Sentinel"
+    "in Redis Cluster, the old primary can keep granting locks indefinitely after a failover. "
+    "Use a single server or Sentinel instead"
 )
 
 _GRACE_PERIOD_PATTERN: Final = re.compile(r"GRACEPERIOD (\d+)")
@@ -214,8 +214,8 @@ class GraceBackend(RedisBackend):
         if clock.now() > self._logged_until:
             self._logged_until = clock.now() + remaining_s + self._request_timeout
             _log.warning(
-                "The server has started or failed over. No locks are granted for another %.1f s, "
-                "until the grace period (failover_grace) ends.",
+                "The server started recently, or a failover occurred. No locks are granted for "
+                "another %.1f s, until the grace period (failover_grace) ends.",
                 remaining_s,
                 extra={"lock_name": name},
             )
@@ -226,9 +226,9 @@ class GraceBackend(RedisBackend):
             status = await self._fetch_status(acquisition, self._request_timeout)
             if status.grace_ms != self._grace_ms:
                 _log.warning(
-                    "This client has failover_grace=%g, but another client has used %g on the same "
-                    "server. Set the same value in every client. Otherwise, two clients could hold "
-                    "the same lock after a failover.",
+                    "This client has failover_grace=%g, but another client has used "
+                    "failover_grace=%g on the same server. Set the same value in every client. "
+                    "Otherwise, two clients could hold the same lock after a failover.",
                     self._grace_ms / 1000,
                     status.grace_ms / 1000,
                 )

@@ -158,7 +158,7 @@ def describe_node_status(vote: LockSnapshot | Exception) -> str:
     if isinstance(vote, Exception):
         return str(vote)
     if vote.foreign_type:
-        return "a key that is not a lock"
+        return "the key contains data that is not a lock"
     if not vote.holders:
         return "not held"
     suffix = f" and {vote.holder_count - 1} more" if vote.holder_count > 1 else ""

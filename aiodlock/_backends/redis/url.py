@@ -158,8 +158,8 @@ def _get_topology(scheme: str) -> Topology:
         return _TOPOLOGIES[scheme]
     if "sentinel" in scheme:
         raise make_url_error(
-            f"the scheme {scheme!r} is not supported. For Sentinel, separate the hosts with commas "
-            "and put the service name in the path",
+            f"the scheme {scheme!r} is not supported. For Sentinel, use redis+sentinel://, "
+            "separate the hosts with commas, and put the service name in the path",
             _EXAMPLES["sentinel"],
         )
     raise ValueError(
@@ -188,14 +188,14 @@ def _parse_path(url: ParsedUrl, topology: Topology) -> tuple[str, dict[str, Any]
     example, service, database = _EXAMPLES[topology], "", url.path.lstrip("/")
     if topology == "unix":
         if url.endpoints or not url.path:
-            raise make_url_error("the socket path must be absolute, with no host", example)
+            raise make_url_error("it must have an absolute socket path and no host", example)
         return "", {"path": url.path}
     if topology == "sentinel":
         service, _, database = database.partition("/")
         if not service:
             raise make_url_error("the path must start with the Sentinel service name", example)
     if database and not (database.isascii() and database.isdecimal()):
-        raise make_url_error("the database in the path must be a number", example)
+        raise make_url_error("the path must specify the database as a number", example)
     if topology == "cluster" and int(database or 0):
         raise make_url_error("a cluster has only database 0", example)
     return service, {"db": int(database)} if database else {}
@@ -231,7 +231,7 @@ def _parse_options(
         elif name == "connect_timeout":
             problem = f"is not a redis-py option; use '{prefix}socket_connect_timeout'"
         elif not _is_valid_option(name, value, scheme, topology):
-            problem = "is not a redis-py option for this kind of server, or has an invalid value"
+            problem = "has an invalid value, or is not supported with this URL scheme"
         elif name == "socket_connect_timeout" and not 0 < float(value) <= clock.MAX_TTL_S:
             problem = "must be a positive number of seconds"
         else:

@@ -117,8 +117,8 @@ class ZooKeeperContender:
         if ttl_ms > queue.session.max_ttl_ms:
             raise RequestDeniedError(
                 f"cannot extend the lease to {ttl_ms / 1000:g} s, because its ZooKeeper session "
-                f"allows at most {queue.session.max_ttl_ms / 1000:g} s; create the lock with a "
-                "longer 'ttl'"
+                f"allows at most {queue.session.max_ttl_ms / 1000:g} s. To get a session with a "
+                "longer timeout, create the lock with a longer 'ttl'"
             )
         deadline = queue.session.compute_deadline(ttl_ms)
         if await connection.request(_pack_touch(queue, znode.name)) is None:

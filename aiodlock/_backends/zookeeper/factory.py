@@ -13,8 +13,11 @@ from .backend import ZooKeeperBackend
 from .protocol import PATH_PATTERN, PATH_RULES
 
 _EXAMPLE_URL: Final = "zookeeper://user:password@a:2181,b:2181,c:2181/path"
-_EPHEMERAL_REASON: Final = "a ZooKeeper lock cannot outlive its process; use Redis or PostgreSQL"
-_UNSUPPORTED_REASON: Final = "it is not implemented for ZooKeeper; use Redis or PostgreSQL"
+_EPHEMERAL_REASON: Final = (
+    "the feature requires a lock that stays held after the process exits, but ZooKeeper releases a "
+    "lock when the client's session ends; use Redis or PostgreSQL"
+)
+_UNSUPPORTED_REASON: Final = "the feature is not implemented for ZooKeeper; use Redis or PostgreSQL"
 
 
 class ZooKeeperFactory(BackendFactory):

@@ -41,7 +41,10 @@ _DENIED_MESSAGES: Final = {
     -108: "a parent in the path is an ephemeral znode, which cannot have children",
     -114: "the server rejected the ACL for this user",
     -115: "authentication failed",
-    -120: "the server only supports local sessions",
+    -120: (
+        "the server allows only local sessions, which cannot create the ephemeral znodes that "
+        "locks need; set localSessionsUpgradingEnabled=true in the server's configuration"
+    ),
     -124: "the server requires another authentication scheme, such as SASL",
     -125: "the path's quota has been exceeded",
 }

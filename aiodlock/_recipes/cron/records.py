@@ -70,7 +70,8 @@ class TickRecords:
 
     async def read(self, backend: Backend, now: float) -> float:
         """Return the scheduled time of the last completed run, or -inf if none is recorded."""
-        with translate_errors("Failed to read the record of the last run", name=self._job_name):
+        message = f"Failed to look up the last completed run of job {self._job_name!r}"
+        with translate_errors(message, name=self._job_name):
             _, newer = await self._read_in_order(backend, now)
         return newer.tick
 
@@ -81,7 +82,7 @@ class TickRecords:
 
         The record expires after `keep_s` seconds.
         """
-        with translate_errors("Failed to write the record of the run", name=self._job_name):
+        with translate_errors("Failed to save the job's last run time", name=self._job_name):
             older, newer = await self._read_in_order(backend, now)
             if newer.tick > tick:
                 return
@@ -117,7 +118,9 @@ class TickRecords:
         # release was retried and found no lock to release, assume that the first attempt succeeded
         # but its response was lost.
         if released is None or not (released.removed or released.was_retried):
-            raise TransientError(f"{name!r} expired or was deleted while it was being written")
+            raise TransientError(
+                f"the job's record {name!r} expired or was deleted while it was being written"
+            )
 
     async def _read_in_order(self, backend: Backend, now: float) -> list[_Record]:
         """Return both records, the older one first."""

@@ -162,6 +162,6 @@ def _parse_timezone(timezone: object) -> tzinfo:
         return ZoneInfo(timezone)
     except (KeyError, ValueError, OSError):
         raise ValueError(
-            f"{_TIMEZONE_REQUIREMENT}; got {timezone!r}. If the name is correct, this system has "
-            "no time zone database: run `pip install tzdata`."
+            f"{_TIMEZONE_REQUIREMENT}; got {timezone!r}. If the name is correct, the time zone "
+            "database may be missing. To install it, run `pip install tzdata`."
         ) from None

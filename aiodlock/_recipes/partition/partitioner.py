@@ -69,8 +69,8 @@ class Partitioner:
     async def __aenter__(self) -> Self:
         if self._make_member is None:
             raise TypeError(
-                "Cannot join the group without the 'names' and 'serve' arguments of partition(). "
-                "A partitioner that was created without them only supports owner()."
+                f"Cannot join partition group {self.name!r}: this partitioner only supports "
+                "owner(). To join the group, pass the 'names' and 'serve' arguments to partition()."
             )
         if self._member is not None:
             raise RuntimeError(f"Partitioner {self.name!r} has already been entered")

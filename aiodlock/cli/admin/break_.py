@@ -37,15 +37,15 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "break",
         help="force-release a lock, or discard a cached result",
         description="Show the holders of a lock, ask for confirmation, and force-release the lock"
-        " so that the next waiter can acquire it. Only the leases that were shown are broken, so"
-        " a lease acquired in the meantime is not affected. Breaking a lease does not stop the"
-        " old holder. The old holder detects the loss when it next tries to extend the lease,"
+        " so that the next waiter can acquire it. A lease that is acquired after the holders are"
+        " shown is not affected. Breaking a lease does not stop the old holder's code."
+        " The old holder detects the loss when it next tries to extend the lease,"
         " within a third of the TTL. Until then, both holders may run at the same time, and only"
         " fencing tokens can block the old holder's writes. If once() has cached a result under"
         " NAME, the result is discarded too, unless you pass --fencing-token.",
-        epilog=f"Exit codes: 0 success, {_EXIT_DECLINED} not confirmed, {_EXIT_NOT_HELD} lock not"
-        f" held, {_EXIT_OTHER_HOLDER} lock held under a different lease, 64 usage error, 69 server"
-        " unreachable, 70 key is not a lock, 77 permission denied.",
+        epilog=f"Exit codes: 0 success, {_EXIT_DECLINED} confirmation declined, {_EXIT_NOT_HELD}"
+        f" lock not held, {_EXIT_OTHER_HOLDER} lock held but not by the lease you asked to break,"
+        " 64 usage error, 69 server unreachable, 70 key is not a lock, 77 permission denied.",
     )
     parser.add_argument("name", metavar="NAME", help="lock name")
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")

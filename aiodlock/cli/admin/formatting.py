@@ -364,7 +364,7 @@ def _describe_state_without_holder(report: LockReport) -> str:
     if report.snapshot.undecided:
         return "unknown (the lock may be held on unreachable nodes)"
     if report.grace is not None and report.grace.remaining:
-        return "unknown (a holder may still restore its lease)"
+        return "unknown (a holder may still restore its lease during the failover grace period)"
     if report.is_free:
         return "free" + _format_minority_holder_note(report.snapshot)
     return f"not held, reserved for the first waiter ({report.kind})"
@@ -389,7 +389,7 @@ def _build_holder_fields(record: HolderRecord) -> list[tuple[str, str]]:
     if is_ticket(record.value):
         state_note = " (being transferred; waiting for another process to adopt it)"
     elif tokens.parse_tick(record.value) is not None:
-        state_note = " (marks a cron job's run as completed; the time shown is in UTC)"
+        state_note = " (marks a cron job's run as completed; the ID shows when it was due, in UTC)"
     return [
         ("holder", escape_control_chars(format_holder_id(record)) + access_note + state_note),
         (

@@ -52,10 +52,10 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         help="list locks that are held or have waiters",
         description="List the locks that are held or have waiters, with their state, holder,"
         " remaining TTL, number of waiters, longest wait and fencing token. Client IDs are"
-        " shortened to 8 digits; use `aiodlock show` to see them in full. If a lock has several"
-        " holders, the holder whose lease expires first is shown. Partition groups appear first,"
-        " in a separate table. That table shows how many items each member holds, and how many it"
-        " still has to acquire or release.",
+        " shortened to 8 characters; use `aiodlock show` to see them in full. If a lock has"
+        " several holders, the holder whose lease expires first is shown. Partition groups appear"
+        " first, in a separate table. That table shows how many items each member holds, and how"
+        " many it still has to acquire or release.",
         epilog="This command is read-only. On Redis, it iterates over all keys with SCAN, 1000 at"
         " a time, and never uses KEYS. The Redis user must have the +scan permission. Exit codes:"
         " 0 success, 64 usage error, 69 server unreachable, 77 permission denied.",
@@ -81,8 +81,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         nargs="?",
         const=_DEFAULT_WATCH_INTERVAL_S,
         metavar="DURATION",
-        help=f"refresh the list every DURATION (default: {_DEFAULT_WATCH_INTERVAL_S:g}) until you"
-        " press Ctrl-C. The pause between refreshes is at least 0.1 s, and at least as long as"
+        help=f"refresh the list every DURATION (default: {_DEFAULT_WATCH_INTERVAL_S:g}s) until"
+        " you press Ctrl-C. The pause between refreshes is at least 0.1 s, and at least as long as"
         " the previous refresh took. With --json, each refresh prints one line",
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
@@ -237,7 +237,7 @@ def _fit_to_screen(heading: list[str], listing: LockListing, size: ConsoleDimens
     skipped = len(listing.assignments[size.height :]) + len(listing.reports[size.height :])
     visible = lines[: size.height - 1]
     hidden = len(lines) - len(visible) + skipped
-    return [*visible, f"... and {hidden} more: the terminal is too small"]
+    return [*visible, f"... and {hidden} more lines (enlarge the terminal to see them)"]
 
 
 def _format_listing(

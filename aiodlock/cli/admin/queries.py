@@ -118,7 +118,7 @@ class AdminClient:
             statuses = (status or "ok" for status in error.nodes.values())
             nodes = dict(zip(self.addresses, statuses, strict=True))
             details = "; ".join(f"{node}: {status}" for node, status in nodes.items())
-            message = f"too few quorum nodes are reachable ({details})"
+            message = f"too few Redlock nodes are reachable to form a majority ({details})"
             raise QuorumError(message, name=name, outcome="unreachable", nodes=nodes) from error
         except TransientError as error:
             raise error.to_public_error("request failed", name=name) from error

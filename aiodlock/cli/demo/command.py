@@ -16,11 +16,11 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     """Add the `demo` command."""
     parser = subparsers.add_parser(
         "demo",
-        help="compare aiodlock with naive locks under failures",
+        help="compare how aiodlock and hand-written locks handle failures",
         description="Run the same workload with two common hand-written locks and with aiodlock."
         " In each run, one process is killed while it holds the lock, and some jobs take longer"
         " than the TTL. The results are measured on a real server, not simulated.",
-        epilog="Exit codes: 0 the results were as expected, 1 the results were unexpected, 64"
+        epilog="Exit codes: 0 expected result (only aiodlock passed), 1 unexpected result, 64"
         " usage error, 69 server unavailable.",
     )
     parser.add_argument(
@@ -47,7 +47,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 def _run(args: argparse.Namespace) -> int:
     if not 10 <= args.seconds <= 600:
-        args.parser.error("--seconds must be from 10 to 600")
+        args.parser.error("--seconds must be between 10 seconds and 10 minutes")
     # These modules load much of redis-py, so a top-level import would slow down the other commands.
     from aiodlock.cli.demo.scenario import run_demo
     from aiodlock.testing import lock_server, postgres_server

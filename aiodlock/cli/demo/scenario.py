@@ -70,7 +70,8 @@ def run_demo(url: str, seconds: float) -> bool:
     print("", *format_table(header, rows, use_color=supports_color(sys.stdout)), "", sep="\n")
     if not is_expected_outcome(*rows):
         _print_paragraph(
-            "Unexpected result: the first two locks should fail and aiodlock should pass."
+            "Unexpected result: the demo should detect a fault in each of the first two lock"
+            " implementations, and no faults in aiodlock."
         )
         return False
     for lock, explanation in zip(locks, LOCK_DESCRIPTIONS.values(), strict=True):

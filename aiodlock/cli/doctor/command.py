@@ -50,8 +50,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         type=_parse_ttl,
         default=30.0,
         metavar="DURATION",
-        help="the lock TTL that your application uses, for checking whether the server's latency is"
-        " low enough (default: %(default)g)",
+        help="the lock TTL that your application uses; doctor checks that the server's latency is"
+        " low enough for this TTL (default: %(default)g)",
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
     parser.set_defaults(run=_run)

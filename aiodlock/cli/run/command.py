@@ -125,14 +125,14 @@ def _add_schedule_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--timezone",
         metavar="ZONE",
-        help="time zone of --cron, such as Asia/Shanghai (default: UTC)",
+        help="time zone for the --cron schedule, such as Asia/Shanghai (default: UTC)",
     )
     group.add_argument(
         "--grace",
         type=parse_duration,
         metavar="DURATION",
-        help="with --cron, how long after its scheduled time a missed or failed run may still"
-        " start (default: 5m)",
+        help="with --cron, start a missed run or retry a failed run up to this long after the"
+        " scheduled time (default: 5m)",
     )
 
 
@@ -211,7 +211,7 @@ def _add_lock_type_options(parser: argparse.ArgumentParser) -> None:
         "--permits",
         type=int,
         metavar="N",
-        help="use a semaphore with N permits (not supported on a quorum)",
+        help="use a semaphore with N permits (not supported with Redlock)",
     )
     exclusive.add_argument(
         "--reader", action="store_true", help="acquire a read lock, shared with other readers"

@@ -224,8 +224,8 @@ class ChildProcess:
             if os.waitid(os.P_PID, self._pgid, wait_flags):
                 self._is_monitored = False
                 log.warning(
-                    "the monitor process was killed, so nothing will stop the command if aiodlock"
-                    " is killed too"
+                    "the monitor process was killed, so the command will keep running without the"
+                    " lock if `aiodlock run` is also killed"
                 )
 
     def _on_stopped(self, signum: Signals) -> None:

@@ -147,7 +147,7 @@ async def _run_with_lease(
         return ExitCode.LOST
     if status is None:
         return ExitCode.LOST
-    log.info("the command exited with code %d; released %r", status, lease.name)
+    log.info("the command exited with code %d; released lock %r", status, lease.name)
     return status
 
 

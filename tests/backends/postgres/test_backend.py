@@ -189,7 +189,7 @@ async def test_invalid_fencing_counter_affects_only_its_own_lock(
     await wait_until(lambda: pg.admin.fetch("SELECT FROM aiodlock_waiter"))
     await pg.admin.execute("UPDATE aiodlock_lease SET fence = $1 WHERE seat = ''", 2**63 - 1)
     assert await lease.release() is True
-    with pytest.raises(WrongLockTypeError, match="set it to 0"):
+    with pytest.raises(WrongLockTypeError, match="Set the 'fence' column to 0"):
         await waiting
     await pg.admin.execute("DELETE FROM aiodlock_waiter")  # A lock with waiters is never purged.
     await pg.admin.execute("UPDATE aiodlock_lease SET purge_at = 'epoch'")

@@ -124,7 +124,7 @@ async def test_client_with_a_shorter_period_follows_the_longer_one_and_warns(
         await short.lock("a").acquire(wait_timeout=GRACE_S - 1)
     await make_client(failover_grace=2).lock("a").try_acquire()
     await asyncio.sleep(0.1)
-    assert "failover_grace=2, but another client has used 9" in caplog.text
+    assert "failover_grace=2, but another client has used failover_grace=9" in caplog.text
 
 
 # The grace period
@@ -463,7 +463,7 @@ async def test_primary_is_used_only_while_a_majority_names_it(
     await (await locks.lock("a").acquire(wait_timeout=0)).release()
     deployment.sentinels[1].freeze()
     await asyncio.sleep(1.8)
-    with pytest.raises(ServerUnreachable, match="requires 2 Sentinels"):
+    with pytest.raises(ServerUnreachable, match=r"requires 2 of the \d+ configured"):
         await locks.lock("a").acquire(wait_timeout=5)
     deployment.sentinels[1].delay_s = 0.001
     await (await locks.lock("b").acquire(wait_timeout=5)).release()
@@ -483,7 +483,7 @@ async def test_majority_counts_sentinels_that_the_client_was_not_given(
 ) -> None:
     del deployment.sentinels[1:]
     async with LockClient(deployment.redis(), failover_grace=GRACE_S) as locks:
-        with pytest.raises(ServerUnreachable, match="requires 2 Sentinels"):
+        with pytest.raises(ServerUnreachable, match=r"requires 2 of the \d+ configured"):
             await locks.lock("a").acquire(wait_timeout=1)
 
 
@@ -491,7 +491,7 @@ async def test_sentinel_that_is_listed_twice_has_one_vote(deployment: SentinelDe
     deployment.sentinels[1] = deployment.sentinels[0]
     deployment.sentinels[2].kill()
     async with LockClient(deployment.redis(), failover_grace=GRACE_S) as locks:
-        with pytest.raises(ServerUnreachable, match="requires 2 Sentinels"):
+        with pytest.raises(ServerUnreachable, match=r"requires 2 of the \d+ configured"):
             await locks.lock("a").acquire(wait_timeout=1)
 
 

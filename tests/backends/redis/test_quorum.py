@@ -95,7 +95,7 @@ def test_duplicate_node_is_rejected(one: Any, other: Any) -> None:
         (ADDRESSES[:2], ValueError, "at least 3 independent servers"),
         ([*ADDRESSES, "http://:secret@a"], ValueError, "redis://"),
         # A cluster can lose a lock in a failover, so it does not count as an independent node.
-        ([*ADDRESSES, RedisCluster(host="a")], ValueError, "got a RedisCluster"),
+        ([*ADDRESSES, RedisCluster(host="a")], ValueError, "nodes is a Redis Cluster"),
         *(
             ([*ADDRESSES, wrong], TypeError, type(wrong).__qualname__)
             for wrong in (b"redis://:secret@a", None, 6379, ("a", 6379))

@@ -150,7 +150,7 @@ class ClusterRouter:
             return ClusterConnectionSource(node)
         primaries = self._cluster.get_primaries()
         if not primaries:
-            raise TransientError("no cluster node is known yet")
+            raise TransientError("the client has not discovered any cluster primaries yet")
         return ClusterConnectionSource(self._cluster.get_random_primary_node())
 
     async def aclose(self) -> None:

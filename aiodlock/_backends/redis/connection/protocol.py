@@ -480,15 +480,16 @@ def translate_error(error: BaseException, name: str, key: str = "") -> LockError
     if key and is_key_denied(error):
         prefix = key.partition("{")[0]
         return NotAllowedError(
-            f"Redis denied access: {message} (lock {name!r} needs the ACL rules "
-            f"~{escape_glob(key)}* for its own keys and ~{build_counter_pattern(prefix)} for the "
-            "fencing counters, which all locks share)",
+            f"Redis denied access: {message.rstrip('.')}. To use lock {name!r}, grant the Redis "
+            f"user these ACL rules: ~{escape_glob(key)}* for the lock's keys and "
+            f"~{build_counter_pattern(prefix)} for the fencing counters, which all locks share.",
             name=name,
         )
     if isinstance(error, ResponseError) and _SENTINEL_ERROR_PATTERN.search(message):
         return NotAllowedError(
             f"Redis denied access: {message}. If this server is a Sentinel, use a URL such as "
-            "redis+sentinel://a:26379,b:26379/mymaster/0. Otherwise, check for disabled commands",
+            "redis+sentinel://a:26379,b:26379/mymaster/0. Otherwise, check whether the command "
+            "has been disabled or renamed on the server.",
             name=name,
         )
     if isinstance(error, AuthenticationError) or (

@@ -387,9 +387,9 @@ class MajorityMonitor(SentinelMonitor):
             return super().describe_rejection()
         errors = f" ({self._describe_errors()})" if self._errors else ""
         return (
-            f"failover_grace requires {self._required_votes} Sentinels to name the same primary "
-            f"for {self._service!r}, but too few of the {len(self._manager.sentinels)} configured "
-            f"Sentinels responded with the same address{errors}"
+            f"failover_grace requires {self._required_votes} of the {len(self._manager.sentinels)} "
+            f"configured Sentinels to agree on the primary for {self._service!r}, but too few "
+            f"responded with the same address{errors}"
         )
 
     async def resolve_primary(self) -> HostPort:

@@ -192,7 +192,7 @@ def _check_failover(facts: ServerFacts, *, is_quorum_node: bool) -> _CheckResult
         return
     if facts.is_replica:
         link_status = facts.info.get("master_link_status", "unknown")
-        yield "replica", f"this is a replica; its link to the primary is {link_status}"
+        yield "replica", f"the server is a replica; its link to the primary is {link_status}"
     elif not is_quorum_node:
         yield from _check_replicas(facts)
 

@@ -35,7 +35,10 @@ async def diagnose(
     """
     urls = [server.url for server in servers if server.url is not None]
     if len(urls) < len(servers):
-        raise ValueError("Diagnostics require a LockClient that was created from a URL")
+        raise ValueError(
+            "Cannot run diagnostics, because this LockClient was created from a redis-py client. "
+            "Create the LockClient from a URL instead."
+        )
     config = DiagnosticsConfig(ttl, prefix, request_timeout)
     groups = await asyncio.gather(*(_collect_primaries(url, config) for url in urls))
     nodes = [node for group in groups for node in group]
