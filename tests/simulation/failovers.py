@@ -274,7 +274,7 @@ class FailoverSimulation(Simulation):
         def on_script(name: str, _: object, args: list[bytes], reply: list[Any] | None) -> None:
             self.scheduler.record(name, node.name, reply)
             marker = node.server.model.get_string(self._marker_key) or b""
-            if name in ("release", "release_with_cooldown"):
+            if name in ("guarded release", "release_with_cooldown"):
                 self._released.add((marker, args[0]))
             elif name == "grace_restore" and reply == [1] and args[1].startswith(args[0]):
                 self._check_restored(args[0], marker)

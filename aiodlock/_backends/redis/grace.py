@@ -35,7 +35,16 @@ from ..._core.backend import (
 from ..._core.errors import LockError, NotAllowedError
 from .backend import RedisBackend
 from .batching import EXTEND
-from .commands import ACQUIRE, ADOPT, RUN_ONCE, SHARED_ACQUIRE, SHARED_EXTEND, AcquisitionState
+from .commands import (
+    ACQUIRE,
+    ADOPT,
+    RELEASE,
+    RUN_ONCE,
+    SHARED_ACQUIRE,
+    SHARED_EXTEND,
+    SHARED_RELEASE,
+    AcquisitionState,
+)
 from .connection.protocol import (
     LuaScript,
     ScriptCall,
@@ -60,6 +69,10 @@ GUARDED_SCRIPTS: Final = {
     **{
         script: LuaScript(script.name, prelude="grace_before_extend")
         for script in (EXTEND, SHARED_EXTEND)
+    },
+    **{
+        script: LuaScript(script.name, prelude="grace_before_release")
+        for script in (RELEASE, SHARED_RELEASE)
     },
     STATUS: STATUS,
     RESTORE: RESTORE,

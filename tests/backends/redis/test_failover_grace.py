@@ -208,6 +208,59 @@ async def test_reservation_does_not_outlast_the_grace_period(
         assert third.fencing_token > second.fencing_token
 
 
+@pytest.mark.parametrize("has_begun", [True, False])
+@pytest.mark.parametrize(
+    ("kind", "action"),
+    [
+        *(("lock", "release"), ("lock", "break"), ("writer", "release"), ("writer", "break")),
+        ("writer", "downgrade"),
+    ],
+)
+async def test_lock_is_not_handed_off_during_the_grace_period(
+    *,
+    holder: LockClient,
+    rival: LockClient,
+    server: Any,
+    redis: Redis,
+    proxy: ChaosProxy,
+    kind: str,
+    action: str,
+    has_begun: bool,
+) -> None:
+    """A hand-off would take its fencing token from a clock that may still be behind."""
+    lease = await getattr(rival, kind)("a", auto_extend=False).acquire()
+    wanted = holder.lock("a") if kind == "lock" else holder.reader("a")
+    waiter = asyncio.ensure_future(wanted.acquire())
+    await asyncio.sleep(0.1)
+    proxy.black_hole()
+
+    # The old primary's clock was 2 s ahead, and its last fencing token was not replicated.
+    previous_token = int((time.time() + 2) * 1e6)
+    server.replication_id += 1
+    if has_begun:
+        assert await rival.lock("b").try_acquire() is None
+    if action == "break":
+        assert await getattr(rival, kind)("a").break_lock()
+    else:
+        await getattr(lease, action)()
+    assert await redis.get(KEYS.fence) == str(lease.fencing_token)
+
+    proxy.heal()
+    async with await waiter as granted:
+        assert granted.fencing_token > previous_token
+
+
+async def test_lock_is_handed_off_outside_a_grace_period(
+    holder: LockClient, rival: LockClient
+) -> None:
+    lease = await holder.lock("a").acquire()
+    waiter = asyncio.ensure_future(rival.lock("a").acquire())
+    await asyncio.sleep(0.1)
+    await lease.release()
+    assert await holder.lock("a").try_acquire() is None
+    await (await waiter).release()
+
+
 async def test_ticket_is_adopted_only_after_the_grace_period(
     holder: LockClient, rival: LockClient, server: Any, redis: Redis
 ) -> None:
@@ -361,7 +414,7 @@ async def test_scripts_match_the_model(server: Any, redis: Redis) -> None:
     model = GraceRedisModel(lambda: int(time.time() * 1e6))
     scripts = {script.name: each.source for script, each in _grace.GUARDED_SCRIPTS.items()}
     rng, outcomes, epoch = random.Random(0), set(), 0
-    for _ in range(120):
+    for _ in range(200):
         await asyncio.sleep(rng.choice((0.0, 0.13, 1.37)))
         if rng.random() < 0.05:
             server.replication_id += 1
@@ -373,7 +426,8 @@ async def test_scripts_match_the_model(server: Any, redis: Redis) -> None:
         invalid_at = str(int(time.time() * 1000) + rng.choice((-50, 500, 500)))
         name, keys, args = rng.choice(
             (
-                ("acquire", [*KEYS], [token, "700", "0", "inbox:"]),
+                ("acquire", [*KEYS], [token, "700", rng.choice(("0", "2000")), "inbox:"]),
+                ("release", [*KEYS], [token, "0", "inbox:", "c"]),
                 ("extend", [KEYS.lock], ["700", value]),
                 ("grace_status", [revoked], []),
                 ("grace_restore", [*KEYS, revoked], [token, value, "700", "MARKER", invalid_at]),
@@ -397,6 +451,7 @@ async def test_scripts_match_the_model(server: Any, redis: Redis) -> None:
         assert actual == expected
         stored = (model.get_string(KEYS.lock.encode()) or b"").decode()
         assert str(await redis.get(KEYS.lock) or "").partition("/")[0] == stored.partition("/")[0]
+        assert await redis.exists(KEYS.queue) == model.exists(KEYS.queue.encode())
         outcomes.add((name, actual))
     assert {("acquire", 1), ("acquire", "GRACEPERIOD"), ("extend", "NEWPRIMARY")} <= outcomes
     assert {("grace_restore", code) for code in range(3)} <= outcomes
@@ -531,6 +586,22 @@ async def test_info_is_the_only_additional_permission(
             async with locks.lock("a") as lease:
                 await redis.flushall()
                 await lease.extend()
+
+
+@pytest.mark.realtime
+async def test_release_succeeds_without_a_hand_off_if_info_is_denied(
+    server: LockServer, redis: Redis, make_client: MakeClient
+) -> None:
+    async with (
+        create_acl_user(server, *MINIMAL_PERMISSIONS, "+info") as user,
+        make_client(user.url(server), failover_grace=60) as locks,
+    ):
+        await end_grace_period(locks, redis)
+        lease = await locks.lock("a").acquire()
+        await redis.zadd(KEYS.queue, {"waiter:c:1": 1})
+        await redis.execute_command("ACL", "SETUSER", user.name, "-info")  # type: ignore[no-untyped-call]
+        assert await lease.release()
+        assert not await redis.exists(KEYS.lock)
 
 
 @pytest.mark.realtime

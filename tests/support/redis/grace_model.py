@@ -43,6 +43,8 @@ class GraceRedisModel(SharedRedisModel):
             scripts[f"guarded {name}"] = functools.partial(self._guarded_extend, name)
         for name, script in scripts.items():
             self._scripts[name] = functools.partial(self._run_in_term, script)
+        for name in ("release", "shared_release"):
+            self._scripts[f"guarded {name}"] = functools.partial(self._guarded_release, name)
         self._scripts["grace_revoke"] = self._revoke
 
     def change_replication_id(self) -> None:
@@ -82,6 +84,15 @@ class GraceRedisModel(SharedRedisModel):
         if term.window_left_ms > 0:
             raise ServerError("NEWPRIMARY")
         return self._scripts[name](keys, args)
+
+    def _guarded_release(self, name: str, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
+        marker, queue = keys[0], keys[3]
+        if (
+            self.exists(queue)
+            and self._find_term(marker, args[-2], int(args[-1])).grace_left_ms > 0
+        ):
+            self.drop(queue)
+        return self._scripts[name](keys[1:], args[:-2])
 
     def _status(self, term: _Term, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
         may_restore = term.grace_left_ms > 0 and not self.exists(keys[0])

@@ -1,9 +1,6 @@
 -- Refuse to grant a lock during a grace period. With the `failover_grace` option, the client puts
 -- this code in front of acquire.lua, adopt.lua, run_once.lua and shared_acquire.lua.
 --
--- The release scripts do not need this check, although they can hand the lock off to a waiter. The
--- waiter does not start using the lock until it has run one of the four scripts above.
---
 -- Takes the keys and arguments of the main script, plus those listed in grace_term.lua.
 --
 -- Returns the error "GRACEPERIOD <remaining ms>" during a grace period.

@@ -1,0 +1,34 @@
+-- Prevent a hand-off during a grace period. With the `failover_grace` option, the client puts this
+-- code in front of release.lua and shared_release.lua.
+--
+-- A hand-off issues a fencing token that is based on the server's clock. If that clock is behind
+-- the previous primary's, the token could be lower than one that the previous primary issued. This
+-- code therefore deletes the queue of waiters, so that the main script finds no one to hand the
+-- lock off to. The waiters join the queue again after the grace period.
+--
+-- Takes the keys and arguments of the main script, plus those listed in grace_term.lua.
+
+do
+  local function is_grace_period()
+-- include grace_term
+
+    return grace_left_ms > 0
+  end
+
+  -- The marker is still the first key at this point, so the queue is KEYS[4].
+  local queue_key = KEYS[4]
+  if redis.call('EXISTS', queue_key) == 0 then
+    -- No one is waiting, so avoid the cost of the check. Only remove its key and its two arguments.
+    table.remove(KEYS, 1)
+    table.remove(ARGV)
+    table.remove(ARGV)
+  else
+    -- The holder must be able to release the lock even if the check fails, for example because the
+    -- user may not run INFO. Treat an error like a grace period.
+    local _, result_or_error = pcall(is_grace_period)
+    if result_or_error then
+      redis.call('DEL', queue_key)
+    end
+  end
+end
+
