@@ -77,6 +77,8 @@ class ParsedUrl:
     options: Mapping[str, str] = field(repr=False)
     credentials: Credentials | None = None
     """Overrides the URL's password, and also its user name if the credentials include one."""
+    has_at_sign_in_query: bool = False
+    """Whether the query contains an "@" that is not percent-encoded."""
 
     @property
     def connect_timeout(self) -> float | None:
@@ -109,7 +111,9 @@ class ParsedUrl:
 
     def make_option_error(self, name: str, problem: str) -> ValueError:
         """Return an error that reads "Invalid URL: the '<name>' parameter <problem>"."""
-        return _make_option_error(self.options, name, problem)
+        return _make_option_error(
+            self.options, name, problem, has_at_sign=self.has_at_sign_in_query
+        )
 
     def check_files_exist(self, names: Collection[str]) -> None:
         """Raise `ValueError` if a query parameter in `names` refers to a missing file."""
@@ -185,6 +189,7 @@ def parse_url(url: str, *, default_port: int, example: str) -> ParsedUrl:
         unquote(user),
         unquote(password),
         _parse_query(query),
+        has_at_sign_in_query="@" in query,
     )
 
 
@@ -309,26 +314,33 @@ def _parse_query(query: str) -> dict[str, str]:
     options = dict(pairs)
     for name, value in pairs:
         if not value and not name.endswith("password"):
-            raise _make_option_error(options, name, "has no value")
+            raise _make_option_error(options, name, "has no value", has_at_sign="@" in query)
         if value != options[name] and name != "host":
-            raise _make_option_error(options, name, "is given twice, with different values")
+            raise _make_option_error(
+                options, name, "is given twice, with different values", has_at_sign="@" in query
+            )
     if "host" in options:  # SQLAlchemy repeats this parameter for each host.
         options["host"] = ",".join(value for name, value in pairs if name == "host")
     return options
 
 
-def _make_option_error(options: Mapping[str, str], name: str, problem: str) -> ValueError:
+def _make_option_error(
+    options: Mapping[str, str], name: str, problem: str, *, has_at_sign: bool
+) -> ValueError:
     # If a password is not percent-encoded, part of it can be mistaken for a parameter name, like
     # "ret" in "redis://:sec?ret@host" or "redis://host?password=sec&ret". To avoid revealing the
     # password, leave `name` out of the message if the URL resembles either example.
-    names = list(options)
-    previous = names[names.index(name) - 1] if name in names[1:] else ""
-    logins = ("user", "username", "password")
-    if any("@" in key + value for key, value in options.items() if not key.endswith(logins)):
-        return ValueError(f"Invalid URL: it contains an '@' after a '?'; {_ENCODING_HINT}")
-    if previous.endswith("password") and not name.startswith(("ssl", "sentinel_")):
+    if has_at_sign:
         return ValueError(
-            f"Invalid URL: the parameter after the password {problem}. "
+            f"Invalid URL: a parameter {problem}. Its name is not shown, because the URL contains "
+            f"an '@' after a '?'; {_ENCODING_HINT}"
+        )
+    names = list(options)
+    earlier = names[: names.index(name)] if name in names else []
+    follows_password = any(each.endswith("password") for each in earlier)
+    if follows_password and not name.startswith(("ssl", "sentinel_")):
+        return ValueError(
+            f"Invalid URL: a parameter after the password {problem}. "
             "If the password contains '&', percent-encode that character as %26."
         )
     return ValueError(f"Invalid URL: the {name!r} parameter {problem}")

@@ -148,8 +148,8 @@ def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379
         )
     try:
         urls = [normalize_url(url) for url in urls]
-        for url in urls:
-            get_server_address(url)
+        for index, url in enumerate(urls):
+            _validate_url(url, may_be_password=index > 0 and not args.url)
     except (RuntimeError, ValueError) as error:
         source = "--url" if args.url else _URL_ENV_VAR
         raise CommandError(f"{source}: {error}", ExitCode.USAGE) from None
@@ -224,6 +224,20 @@ def to_command_error(error: LockError, urls: Sequence[str]) -> CommandError:
     if isinstance(error, NotAllowedError):
         return CommandError(f"{location}{error}; {_DOCTOR_HINT}", ExitCode.NOT_ALLOWED)
     return CommandError(str(error), ExitCode.SOFTWARE)
+
+
+def _validate_url(url: str, *, may_be_password: bool) -> None:
+    try:
+        get_server_address(url)
+    except ValueError as error:
+        # AIODLOCK_URL is split at commas and whitespace. If a password contains one of those, what
+        # looks like the scheme of the next URL can be part of the password, so do not quote it.
+        if may_be_password and f"scheme {url.partition('://')[0]!r}" in str(error):
+            raise ValueError(
+                "Unsupported URL scheme after a comma or a space. Redlock requires Redis URLs, and "
+                "special characters in a password must be percent-encoded."
+            ) from None
+        raise
 
 
 def _split_urls(text: str) -> list[str]:

@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import functools
+import itertools
+import traceback
 
 import pytest
 
+from aiodlock import LockClient
+from aiodlock.cli.errors import ExitCode
+from tests.support.cli_runner import run_main
 from tests.support.internals import parse_ensemble_url
 
 parse_test_url = functools.partial(parse_ensemble_url, default_port=7, example="s://a:7,b:7")
@@ -41,3 +46,64 @@ def test_invalid_url_is_rejected_without_leaking_secrets(rest: str) -> None:
     with pytest.raises(ValueError, match="Invalid URL") as error:
         parse_test_url(f"s://{rest}")
     assert "secret" not in str(error.value)
+
+
+SECRET = "s3cret"
+URL_TEMPLATES = (
+    "redis://me:{}@host:6379/0",
+    "rediss+sentinel://:{}@a,b/locks?sentinel_password=x",
+    "redis+cluster://me:{}@a,b",
+    "unix://me:{}@/run/redis.sock",
+    "postgresql://me:{}@host/db?sslmode=require",
+    "etcd://me:{}@a,b",
+    "zookeeper://me:{}@a/locks",
+)
+# Each piece of an awkward password is one of these separators, followed by one of these texts.
+SEPARATORS = ("?", "&", "/", "#", "@", ",")
+TEXTS = (SECRET, f"{SECRET}=1", f"{SECRET}user=1", f"ssl{SECRET}=1", "user=", "password=1")
+
+
+@pytest.mark.parametrize("template", URL_TEMPLATES)
+def test_error_never_shows_part_of_an_unencoded_password(template: str) -> None:
+    pieces = list(map("".join, itertools.product(SEPARATORS, TEXTS)))
+    # A password that starts with digits looks like a port, so parsing continues to the query.
+    passwords = (f"12{first}{second}" for first in pieces for second in ("", *pieces))
+    errors = {password: _describe_url_error(template.format(password)) for password in passwords}
+    assert [password for password, error in errors.items() if SECRET in error] == []
+    assert "percent-encoded" in errors[f"12?{SECRET}&password=1"]
+
+
+@pytest.mark.parametrize("scheme", ["redis", "postgresql", "etcd", "zookeeper"])
+@pytest.mark.parametrize("rest", [f"a&{SECRET}", f"a&user=b&{SECRET}", f"a&password=a&{SECRET}"])
+def test_error_never_shows_part_of_a_password_parameter(scheme: str, rest: str) -> None:
+    error = _describe_url_error(f"{scheme}://host?password={rest}")
+    assert "Invalid URL" in error
+    assert SECRET not in error
+
+
+def test_encoded_at_sign_does_not_hide_the_name_of_a_parameter() -> None:
+    assert "'typo' parameter" in _describe_url_error("redis://host?client_name=a%40b&typo=1")
+
+
+@pytest.mark.parametrize("template", URL_TEMPLATES)
+@pytest.mark.parametrize(
+    "password", [f"12?{SECRET}&password=1", f"12,{SECRET}://a", f"12 {SECRET}://a"]
+)
+def test_command_never_shows_part_of_an_unencoded_password(
+    template: str,
+    password: str,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("AIODLOCK_URL", template.format(password))
+    assert run_main("ls") == ExitCode.USAGE
+    assert SECRET not in "".join(capsys.readouterr())
+
+
+def _describe_url_error(url: str) -> str:
+    """Return the error for `url` with its causes, or an empty string if the URL is accepted."""
+    try:
+        LockClient.from_url(url)
+    except ValueError as error:
+        return "".join(traceback.format_exception(error, limit=0))
+    return ""
