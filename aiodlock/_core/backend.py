@@ -568,7 +568,8 @@ class Backend(ABC, Generic[StateT]):
         """Check whether the server is safe for locks with the given `ttl`.
 
         The Redis and Redlock backends ignore `timeout`. They take at most 15 s plus one request
-        timeout, and return the results that they have by then.
+        timeout, and return the results that they have by then. A connect timeout in the URL extends
+        that limit.
         """
 
     @abstractmethod

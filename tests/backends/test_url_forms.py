@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import tempfile
 import traceback
@@ -22,7 +23,7 @@ from aiodlock.cli.errors import ExitCode
 from aiodlock.testing import lock_server, postgres_server
 from tests.backends.postgres.harness import PgBouncer
 from tests.support.cli_runner import CliRunner
-from tests.support.internals import _find_free_port
+from tests.support.internals import DiagnosticsConfig, Severity, _find_free_port, run_diagnostics
 from tests.support.polling import HANG_TIMEOUT_S
 from tests.support.processes.cli_run import CliRunProcess
 from tests.support.proxy import ChaosProxy
@@ -391,3 +392,38 @@ async def test_commands_wait_for_the_connect_timeout_in_the_url(
         proxy.connect_delay_s = 0.2
         result = await CliRunner(capsys, monkeypatch, template.format(f"{HOST}:{proxy.port}"))("ls")
     assert result.code == 0
+
+
+async def test_doctor_waits_for_the_connect_timeout_in_the_url(
+    places: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Connecting takes longer than each of the time limits that apply without the parameter."""
+    monkeypatch.setitem(run_diagnostics.__globals__, "_DIAGNOSE_TIMEOUT_S", 1.5)
+    monkeypatch.setattr("aiodlock._backends.redis.connection.sentinel._QUERY_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("aiodlock._backends.zookeeper.diagnostics._PROBE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("aiodlock._backends.redis.diagnostics.connection.PROBE_TIMEOUT_S", 3.0)
+    templates = {
+        "redis": "redis://:s3cret@{}?socket_connect_timeout=30",
+        "sentinel": "redis+sentinel://:s3cret@{}/locks?socket_connect_timeout=30&" + LOGIN,
+        "cluster": "redis+cluster://{}?socket_connect_timeout=30",
+        "pg": "postgresql://postgres@{}/postgres?connect_timeout=30",
+        "etcd": "etcd://{}?connect_timeout=30",
+        "zk": "zookeeper://{}?connect_timeout=30",
+    }
+
+    async def list_problems(server: str, delay_s: float) -> set[str]:
+        async with ChaosProxy(places[f"{server}_port"], is_resp=False) as proxy:
+            proxy.connect_delay_s = delay_s
+            url = templates[server].format(f"{HOST}:{proxy.port}")
+            findings, _ = await run_diagnostics([url], DiagnosticsConfig(request_timeout=1.5))
+        return {each.kind.id for each in findings if each.kind.severity is not Severity.OK}
+
+    # The servers are checked concurrently, because most of the time is spent waiting.
+    fast = await asyncio.gather(*(list_problems(server, 0) for server in templates))
+    slow = await asyncio.gather(*(list_problems(server, 2) for server in templates))
+    added = {
+        server: with_delay - without - {"slow"}
+        for server, without, with_delay in zip(templates, fast, slow, strict=True)
+    }
+    assert added == {server: set() for server in templates}
+    assert not any("unreachable" in problems for problems in fast)

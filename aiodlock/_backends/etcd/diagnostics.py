@@ -42,7 +42,7 @@ async def diagnose(
     results = await probe_servers(
         gateway.url.endpoints,
         lambda address: _probe_member(gateway, address, prefix, timeout),
-        timeout / 3,
+        timeout / 3 + (gateway.url.connect_timeout or 0),
     )
     unreachable = [str(error) for error in results if isinstance(error, TransientError)]
     if not (members := [member for member in results if isinstance(member, EtcdMemberStatus)]):
@@ -64,7 +64,8 @@ def build_findings(
 async def _probe_member(
     cluster_gateway: EtcdGateway, address: ServerAddress, prefix: str, timeout: float
 ) -> EtcdMemberStatus:
-    gateway = cluster_gateway.copy_for_member(address, timeout / 3)
+    request_timeout = timeout / 3 + (cluster_gateway.url.connect_timeout or 0)
+    gateway = cluster_gateway.copy_for_member(address, request_timeout)
     request = {"key": build_prefix_range(prefix)["key"], "count_only": True}
     voters, alarms = 0, []
     try:

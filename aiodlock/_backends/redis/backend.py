@@ -402,8 +402,9 @@ class RedisBackend(
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
         """Run the diagnostic checks, which take at most 15 s plus one request timeout.
 
-        If the server is too slow to finish in that time, return the results collected so far. The
-        `timeout` argument is ignored, because enforcing it would raise an error and discard them.
+        A connect timeout in the URL extends this limit. If the server is too slow to finish in
+        time, return the results collected so far. The `timeout` argument is ignored, because
+        enforcing it would raise an error and discard those results.
         """
         from .diagnostics.runner import diagnose
 

@@ -75,6 +75,11 @@ class RedisUrl:
     options: Mapping[str, Any] = field(repr=False)
     sentinel_options: Mapping[str, Any] = field(repr=False)
 
+    @property
+    def connect_timeout(self) -> float | None:
+        """The `socket_connect_timeout` parameter in seconds, or None if it is not set."""
+        return self.options.get("socket_connect_timeout")
+
     def create_client(self) -> Redis | RedisCluster:
         """Return a new client, without connecting. Close it with `close_client`."""
         if self.topology in ("standalone", "unix"):

@@ -12,6 +12,7 @@ the prefix and the lock name. This lets users share a lock with Curator and kazo
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextvars import Context
@@ -203,9 +204,14 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         return build_name_listing(names, pattern, limit)
 
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
-        session = await self._request(
-            "doctor", self._ensure_session_for_ttl(clock.to_milliseconds(ttl)), timeout
-        )
+        ttl_ms = clock.to_milliseconds(ttl)
+        if self._url.connect_timeout:
+            # A request is limited to the request timeout, so connect first. If connecting fails,
+            # the request below reports the error.
+            with contextlib.suppress(TimeoutError, TransientError, protocol.RequestDeniedError):
+                async with asyncio.timeout(timeout):
+                    await self._get_or_create_session(ttl_ms).ensure_connected()
+        session = await self._request("doctor", self._ensure_session_for_ttl(ttl_ms), timeout)
         try:
             config = await self._send_read_request("doctor", protocol.GET_CONFIG, timeout)
         except NotAllowedError:

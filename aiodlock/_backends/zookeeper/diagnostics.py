@@ -23,7 +23,9 @@ async def diagnose(session: ZooKeeperSession, config: ReplyReader | None) -> lis
     """
     findings = [("server", f"ZooKeeper; session timeout {session.timeout_ms / 1000:g} s")]
     errors = await probe_servers(
-        session.url.endpoints, partial(_probe_server, session), _PROBE_TIMEOUT_S
+        session.url.endpoints,
+        partial(_probe_server, session),
+        _PROBE_TIMEOUT_S + (session.url.connect_timeout or 0),
     )
     findings += [("zookeeper-server-down", str(error)) for error in errors if error]
     if config is None:

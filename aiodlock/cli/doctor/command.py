@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from aiodlock import LockClient, LockError, NotAllowedError
 from aiodlock._backends import create_diagnostics_factory, get_server_address
+from aiodlock._client import get_factory
 from aiodlock._core import clock
 from aiodlock._core.backend import Diagnosis, DiagnosticResult, TransientError
 from aiodlock._core.clock import MIN_TTL_S
@@ -37,7 +38,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         help="check whether a server is configured safely for locks",
         description="Check a server for problems that affect locks: memory, persistence,"
         " replication, clock, latency, permissions and leftover keys. This command changes no"
-        " settings and takes at most 20 s. On Redis, it writes one temporary key and deletes it."
+        " settings and takes at most 20 s, unless the URL sets a connect timeout."
+        " On Redis, it writes one temporary key and deletes it."
         " On other servers, it acquires and releases a lock with a random name. On PostgreSQL,"
         " the row of that released lock remains for at least a minute, until a later lock"
         " operation deletes it.",
@@ -123,7 +125,8 @@ async def _diagnose(locks: LockClient, config: DiagnosticsConfig) -> Diagnosis:
     observations: list[DiagnosticResult] = []
     try:
         backend = options.get_backend(locks)
-        diagnosis = await backend.diagnose(ttl=config.ttl, timeout=_DIAGNOSE_TIMEOUT_S)
+        timeout = _DIAGNOSE_TIMEOUT_S + (get_factory(locks).connect_timeout or 0)
+        diagnosis = await backend.diagnose(ttl=config.ttl, timeout=timeout)
         if diagnosis.includes_latency:
             return diagnosis
         observations += diagnosis.observations
@@ -141,6 +144,10 @@ async def _diagnose(locks: LockClient, config: DiagnosticsConfig) -> Diagnosis:
 async def _measure_acquire_latencies(locks: LockClient) -> list[float]:
     """Acquire a lock with a random name several times, and return each latency in seconds."""
     lock = locks.lock(f"doctor:{secrets.token_hex(8)}", wait_timeout=0)
+    if get_factory(locks).connect_timeout:
+        # The user expects connections to open slowly, so do not count connecting as latency.
+        async with lock:
+            pass
     latencies_s: list[float] = []
     deadline = clock.now() + _SAMPLING_TIMEOUT_S
     while len(latencies_s) < _MAX_LATENCY_SAMPLES and (started_at := clock.now()) < deadline:

@@ -209,6 +209,13 @@ class SentinelMonitor:
         """Cancel the running check of the primary's address, and all queries to Sentinels."""
         await cancel_and_wait(self._check_task, *self._queries.values())
 
+    async def wait_for_first_report(self) -> None:
+        """Query the Sentinels, and wait until one has reported a primary or all have failed."""
+        await asyncio.wait((self.start_primary_check(),))
+        while self.is_connecting:
+            running = [query for query in self._queries.values() if not query.done()]
+            await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+
     async def _check_primary(self) -> None:
         started_at = clock.now()
         # Wait longer if no primary is known yet, because there is no earlier address to fall back

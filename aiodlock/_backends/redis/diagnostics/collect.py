@@ -28,11 +28,7 @@ from ..inspection import INSPECT_GRACE
 from ..keys import build_channel, build_keys, build_marker_key, build_shard_channel
 from ..url import RedisUrl
 from . import orphaned_keys, permissions
-from .connection import (
-    PROBE_TIMEOUT_S,
-    ProbeConnection,
-    ProbeTimeoutError,
-)
+from .connection import ProbeConnection, ProbeTimeoutError
 from .facts import (
     ClockOffset,
     FailureReason,
@@ -67,7 +63,7 @@ async def collect_facts(url: RedisUrl, config: DiagnosticsConfig) -> ServerFacts
     """Collect and return information about the server at `url`.
 
     Errors are recorded in the result instead of raised. This takes at most `PROBE_TIMEOUT_S` plus
-    one request timeout.
+    one request timeout, unless the URL sets a connect timeout.
     """
     facts = ServerFacts(url.address)
     probe = ProbeConnection(url, config, facts)
@@ -75,10 +71,10 @@ async def collect_facts(url: RedisUrl, config: DiagnosticsConfig) -> ServerFacts
         # This timeout interrupts a reply that the server sends very slowly. On Python 3.11,
         # redis-py occasionally swallows the resulting cancellation. As a fallback,
         # `ProbeConnection` also checks a deadline before each command.
-        async with asyncio.timeout(PROBE_TIMEOUT_S + config.request_timeout):
+        async with asyncio.timeout(probe.time_limit + probe.reply_timeout):
             await _run_probes(probe)
     except (ProbeTimeoutError, TimeoutError):
-        facts.unavailable["timed out"] = f"not finished after {PROBE_TIMEOUT_S:.0f} s"
+        facts.unavailable["timed out"] = f"not finished after {probe.time_limit:.0f} s"
     except (RedisError, OSError) as error:
         facts.failure = classify_error(error, has_responded=probe.has_responded)
     except (AttributeError, LookupError, TypeError, ValueError) as error:
@@ -295,8 +291,8 @@ async def _measure_message_delays(probe: ProbeConnection, pubsub: PubSub) -> lis
     timeout_s = probe.config.request_timeout
     delays: list[float] = []
     await pubsub.subscribe(channel)
-    if await pubsub.get_message(timeout=timeout_s) is None:
-        probe.facts.message_error = f"no response to SUBSCRIBE within {timeout_s:g} s"
+    if await pubsub.get_message(timeout=probe.reply_timeout) is None:
+        probe.facts.message_error = f"no response to SUBSCRIBE within {probe.reply_timeout:g} s"
         return delays
     deadline = time.monotonic() + _SAMPLING_TIMEOUT_S
     while len(delays) < _MAX_MESSAGE_SAMPLES and time.monotonic() < deadline:

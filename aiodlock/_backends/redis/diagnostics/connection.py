@@ -24,8 +24,10 @@ PROBE_TIMEOUT_S: Final = 15.0
 """The time limit for checking one server.
 
 No command is started after this time. A command that is already running can exceed the limit by up
-to `request_timeout`.
+to `request_timeout`. If the URL sets a connect timeout, `ProbeConnection` extends both limits.
 """
+# The checks open one connection to test the login, one for commands and one for Pub/Sub.
+_CONNECTION_COUNT: Final = 3
 
 
 class ProbeConnection:
@@ -42,10 +44,15 @@ class ProbeConnection:
         self._url = url
         self.config = config
         self.facts = facts
+        connect_timeout = url.connect_timeout or 0
+        # A proxy can accept a connection at once and delay the first reply, so the connect timeout
+        # must also apply to replies.
+        self.reply_timeout = config.request_timeout + connect_timeout
+        self.time_limit = PROBE_TIMEOUT_S + _CONNECTION_COUNT * connect_timeout
         # Use a separate connection for Pub/Sub, as a lock client does.
         self.redis, self.subscriber = self._create_clients()
         self.has_responded = False
-        self._deadline = time.monotonic() + PROBE_TIMEOUT_S
+        self._deadline = time.monotonic() + self.time_limit
 
     def check_deadline(self) -> None:
         """Raise `ProbeTimeoutError` if the deadline has passed."""
@@ -53,7 +60,7 @@ class ProbeConnection:
             raise ProbeTimeoutError
 
     def _create_clients(self, **credentials: None) -> tuple[Redis, Redis]:
-        timeout_s = self.config.request_timeout
+        timeout_s = self.reply_timeout
         return _create_probe_client(self._url, timeout_s, **credentials), _create_probe_client(
             self._url, timeout_s, **credentials
         )
@@ -66,7 +73,7 @@ class ProbeConnection:
         require one. In that case, this method reconnects without credentials.
         """
         lock_redis = self._url.create_node_client()
-        _set_timeouts(lock_redis, self.config.request_timeout)
+        _set_timeouts(lock_redis, self.reply_timeout)
         async with lock_redis:
             await _connect(lock_redis)
         try:

@@ -8,6 +8,7 @@ from contextlib import aclosing
 from typing import Any
 
 from ...._core.backend import Diagnosis
+from ...connecting import resolve_connect_timeout
 from ...diagnostics import DiagnosticsConfig
 from ...urls import Endpoint
 from ..connection.protocol import CLIENT_ERRORS
@@ -26,7 +27,7 @@ async def diagnose(
     """Check all servers concurrently, and return the findings.
 
     With Sentinel or Redis Cluster, the primaries are looked up first. The checks themselves take at
-    most `PROBE_TIMEOUT_S` plus `request_timeout` seconds.
+    most `PROBE_TIMEOUT_S` plus `request_timeout` seconds, unless a URL sets a connect timeout.
 
     The checks open their own connections, so that they can report why a login fails.
 
@@ -81,9 +82,17 @@ async def _find_primaries(url: RedisUrl, timeout: float) -> list[Endpoint]:
     try:
         if url.topology == "sentinel":
             manager = client.connection_pool.sentinel_manager
-            async with aclosing(SentinelMonitor(manager, url.service)) as monitor:
+            connect_timeout = url.sentinel_options.get("socket_connect_timeout")
+            monitor = SentinelMonitor(
+                manager, url.service, resolve_connect_timeout(connect_timeout, timeout)
+            )
+            async with aclosing(monitor):
+                # One check waits only briefly for the Sentinels, but its connection attempts go on
+                # until the connect timeout. If the URL sets that timeout, wait for the attempts.
+                if connect_timeout:
+                    await monitor.wait_for_first_report()
                 return [Endpoint(*await monitor.resolve_primary())]
-        async with asyncio.timeout(timeout):
+        async with asyncio.timeout(timeout + (url.connect_timeout or 0)):
             await client.initialize()
         return sorted(Endpoint(node.host, node.port) for node in client.get_primaries())
     finally:
