@@ -209,6 +209,20 @@ async def test_changed_schedule_applies_at_once_during_a_rolling_restart(
     assert max(service.delays_s) < 0.01
 
 
+async def test_change_to_a_sparser_schedule_with_a_long_grace_repeats_no_tick(
+    service: CronService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The hourly schedule keeps the record of 03:00 for 25 hours, but the tick stays due longer."""
+    monkeypatch.setattr(_cron_runner, "_CLOCK_CHECK_INTERVAL_S", 86_400)
+    service.start(HOURLY, grace=60)
+    for moment in ("03:05", "2030-01-03T03:00Z"):
+        await service.run_until(moment)
+        await service.stop()
+        service.start("0 3 1 * *", grace=3 * 86_400)
+    await asyncio.sleep(60)
+    assert service.ticks == ["03:00"]
+
+
 @pytest.mark.parametrize(("grace", "expected"), [(60, ["03:00"]), (20, [])])
 async def test_first_deployment_runs_a_tick_only_within_grace(
     service: CronService, caplog: pytest.LogCaptureFixture, grace: float, expected: list[str]

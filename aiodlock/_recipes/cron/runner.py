@@ -167,12 +167,27 @@ class CronRunner(JobRunner):
         # runs that were missed while the service was down are found and logged.
         if recorded > (self._handled_until if self._has_read_records else -math.inf):
             self._handled_until = recorded
+        if not self._has_read_records and self._may_record_expire_too_soon(recorded):
+            self._unrecorded_tick = int(recorded)
         self._has_read_records = True
         due = self._schedule.find_due(self._handled_until, time.time(), self._grace)
         if due.skipped is not None:
             self._log_skipped(*due.skipped)
             self._handled_until = due.skipped[1]
         return due.to_run
+
+    def _may_record_expire_too_soon(self, recorded: float) -> bool:
+        """Return whether the record of the run at `recorded` must be written again.
+
+        The record may have been written under an earlier schedule that had more frequent runs. If
+        `grace` is long, the record could then expire while a run that it covers is still due, and
+        an instance that starts later would repeat that run.
+        """
+        now = time.time()
+        tick = self._schedule.find_due(now - self._grace, now, self._grace).to_run
+        if tick is None or tick > recorded:
+            return False
+        return recorded + _RECORD_RETENTION_S < tick + self._grace + MAX_CLOCK_SKEW_S
 
     def _log_skipped(self, first: int, last: int) -> None:
         start, end = (self._schedule.to_datetime(tick).isoformat() for tick in (first, last))
