@@ -53,8 +53,8 @@ def compute_deadline(sent_at: float, ttl_ms: int) -> float:
     measures time in whole milliseconds.
 
     `ttl_ms` must be the requested TTL, not the TTL that the server reports. If the server's clock
-    is set back, the server reports a longer TTL, but that extra time is lost as soon as the clock is
-    corrected.
+    is set back, the server reports a longer TTL, but that extra time is lost as soon as the clock
+    is corrected.
     """
     ttl_s = ttl_ms / 1000
     return sent_at + ttl_s - ttl_s * _DRIFT_FACTOR - _DRIFT_MARGIN_S

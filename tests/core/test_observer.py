@@ -674,7 +674,7 @@ async def test_failing_observers_do_not_affect_the_others(
             pass
     assert calls == ["failing", "working", "failing"] * 2
     # Each failing observer is logged once.
-    assert [record.message.endswith("of Failing.") for record in caplog.records] == [True, True]
+    assert ["of Failing failed" in record.message for record in caplog.records] == [True, True]
 
 
 @pytest.mark.parametrize("observer", [[Observer(), None], [Observer], "", {Observer()}])

@@ -442,8 +442,10 @@ async def test_missing_timeout_warns_once(redis: Redis, caplog: pytest.LogCaptur
             pass
     messages = [record.getMessage() for record in caplog.records if record.name == "aiodlock"]
     assert messages == [
-        f"Lock {NAME!r} has no timeout: it will never be released if its holder crashes. "
-        "To make the lock expire, pass the 'timeout' argument."
+        (
+            f"Lock {NAME!r} has no timeout: it will never be released if its holder crashes. "
+            "To make the lock expire, pass the 'timeout' argument."
+        )
     ]
 
 
