@@ -78,7 +78,7 @@ def get_server_address(url: str) -> str:
 
 
 def is_redis_url(url: str) -> bool:
-    """Return True unless the scheme of `url` selects a backend other than Redis."""
+    """Return whether `url` selects the Redis backend. Unknown schemes are treated as Redis."""
     return _get_backend_package(url) == "redis"
 
 

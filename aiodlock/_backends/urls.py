@@ -332,8 +332,8 @@ def _make_option_error(
     # password, leave `name` out of the message if the URL resembles either example.
     if has_at_sign:
         return ValueError(
-            f"Invalid URL: a parameter {problem}. Its name is not shown, because the URL contains "
-            f"an '@' after a '?'; {_ENCODING_HINT}"
+            f"Invalid URL: a parameter {problem}. Its name is not shown because it may be part of "
+            "the password. If the password contains '?', it must be percent-encoded as %3F."
         )
     names = list(options)
     earlier = names[: names.index(name)] if name in names else []

@@ -230,12 +230,13 @@ def _validate_url(url: str, *, may_be_password: bool) -> None:
     try:
         get_server_address(url)
     except ValueError as error:
-        # AIODLOCK_URL is split at commas and whitespace. If a password contains one of those, what
-        # looks like the scheme of the next URL can be part of the password, so do not quote it.
+        # AIODLOCK_URL is split at commas and whitespace. If a password contains either, the
+        # apparent scheme of the next URL may be part of that password. Leave it out of the message.
         if may_be_password and f"scheme {url.partition('://')[0]!r}" in str(error):
             raise ValueError(
-                "Unsupported URL scheme after a comma or a space. Redlock requires Redis URLs, and "
-                "special characters in a password must be percent-encoded."
+                "The value was split into several URLs at commas and whitespace, and one of them "
+                "has an unsupported scheme. If a password contains a comma or a space, "
+                "percent-encode it. For Redlock, every URL must be a Redis URL."
             ) from None
         raise
 

@@ -272,10 +272,10 @@ class SharedReleaseCall(ReleaseCall):
         wake_listed_waiters(self._context, reply)
 
     def parse_reply(self, reply: list[Any]) -> ReleaseResult:
-        """Return whether the caller's lease was released.
+        """Return a `ReleaseResult` that says whether the caller's lease was released.
 
-        For an exclusive lock, the result's `value` shows whether another holder has taken over. A
-        read-write lock or semaphore can have many holders at once, so here `value` is always None.
+        The result's `value` is always None, because a read-write lock or semaphore has no single
+        holder to report.
         """
         return ReleaseResult(reply[0] == 1, None, self._state.release_count > 1)
 

@@ -228,9 +228,10 @@ class _NameScan:
     names: set[str] = field(default_factory=set)
 
     async def scan_server(self, server: RedisServer) -> dict[str, str]:
-        """Scan a server, or each primary of a cluster.
+        """Scan a server, or each primary of a cluster, and add the lock names to `self.names`.
 
-        Return the error message for each node, which is an empty string if the scan succeeded.
+        Returns:
+            A dict that maps each node to its error message, or to "" if its scan succeeded.
         """
         nodes: dict[str, Any] = {server.label: server.client}
         if isinstance(server.client, RedisCluster):

@@ -144,8 +144,8 @@ def _run_scenario(
             _make_timeout_predicate(seconds + _PHASE_TIMEOUT_S),
         )
         # Each round gives one worker a job that outlasts the TTL. On a busy machine, the planned
-        # rounds may not show whether holders overlap and whether the lock recovers from the kill.
-        # In that case, keep running rounds until they do or the timeout expires.
+        # rounds may be too few to show whether holders overlap and whether the lock recovers after
+        # its holder is killed. Run extra rounds until the result is conclusive or time runs out.
         while planned_rounds > 0 or not (
             _is_result_conclusive(lock, pool.history) or has_timed_out()
         ):

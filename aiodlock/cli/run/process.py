@@ -208,7 +208,7 @@ class ChildProcess:
                     os.kill(self._pid, current_signal)
 
     def _poll_status(self) -> None:
-        """Check whether the command exited or was suspended, or its `ParentMonitor` died."""
+        """Check whether the command has exited or been suspended, and whether its monitor died."""
         if self.exit_status.done():
             return
         pid, status = os.waitpid(self._pid, os.WNOHANG | os.WUNTRACED)
