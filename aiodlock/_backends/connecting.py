@@ -15,8 +15,9 @@ from .._core.tasks import cancel_and_wait
 _T = TypeVar("_T")
 
 DEFAULT_CONNECT_TIMEOUT_S: Final = 10.0
-# `ReplyTimeout` normally waits for half of the request timeout. After a reply times out, it allows
-# the full timeout instead, for the next `_FULL_TIMEOUT_PERIODS * request_timeout` seconds.
+# The client normally waits only half of `request_timeout` for a reply (see `ReplyTimeout`). If such
+# a wait times out, the client temporarily switches to the full timeout. It switches back after
+# `_FULL_TIMEOUT_PERIODS * request_timeout` seconds.
 _FULL_TIMEOUT_PERIODS: Final = 5
 
 
@@ -84,7 +85,7 @@ async def open_connection(
 
 
 async def run_connect(connect: Callable[[], Awaitable[_T]]) -> _T:
-    """Await `connect()`, without printing an error if the event loop closes before it finishes."""
+    """Await `connect()`. If the event loop closes meanwhile, suppress the resulting error."""
     loop = asyncio.get_running_loop()
     try:
         return await connect()
@@ -105,10 +106,12 @@ def _has_succeeded(task: asyncio.Task[Any]) -> bool:
 class ReplyTimeout:
     """Decides how long to wait for a reply on a connection that has been used before.
 
-    A firewall or NAT gateway can drop an idle connection without telling either side. The client
-    therefore normally waits for only half of the request timeout, which leaves time to repeat the
-    request on a new connection. If that wait times out, the server may just be slow, so the client
-    allows the full request timeout for a while afterwards.
+    A firewall or NAT gateway can drop an idle connection without telling either side. A request
+    sent on that connection never gets a reply. To leave time to repeat the request on a new
+    connection, the client normally waits for only half of the request timeout.
+
+    A missing reply can also mean that the server is slow. After a timeout, the client therefore
+    temporarily gives later requests the full request timeout.
     """
 
     def __init__(self, request_timeout: float) -> None:

@@ -203,7 +203,10 @@ class _SqlAlchemyAdapter:
 
 
 def create_blocking_sql_adapter(connection: Any) -> BlockingAdapter:
-    """Return the adapter for a user's blocking connection or session. May connect to the server."""
+    """Return the adapter for a user's blocking connection or session.
+
+    SQLAlchemy sessions and Django connections connect lazily, so this may open a connection.
+    """
     if _is_driver_instance(connection, "sqlalchemy.orm", "Session", "scoped_session"):
         connection = connection.connection()
     if _is_driver_instance(connection, "sqlalchemy.engine", "Connection"):

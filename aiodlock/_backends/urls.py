@@ -82,7 +82,7 @@ class ParsedUrl:
 
     @property
     def connect_timeout(self) -> float | None:
-        """The `connect_timeout` parameter in seconds. As in libpq, 0 means that it is not set."""
+        """The `connect_timeout` parameter in seconds, or None if it is missing or 0."""
         try:
             seconds = float(self.options.get("connect_timeout", 0))
         except ValueError:
@@ -218,7 +218,7 @@ def parse_endpoint(text: str, default_port: int) -> Endpoint:
 
 
 def parse_ensemble_url(url: str, *, default_port: int, example: str) -> ParsedUrl:
-    """Parse an etcd or ZooKeeper URL, whose scheme ends with "s" if the servers use TLS."""
+    """Parse an etcd or ZooKeeper URL. A scheme that ends with "s" enables TLS."""
     parsed = parse_url(url, default_port=default_port, example=example)
     if not parsed.endpoints or any(host[:1] in ("", "/") for host, _ in parsed.endpoints):
         raise make_url_error("a host is missing", example)
@@ -279,7 +279,8 @@ def _load_tls_files(
         context = ssl.create_default_context(cafile=ca_file)
         if cert_file:
             name = names[1]
-            # Without `password`, OpenSSL would prompt on the terminal if the key is encrypted.
+            # Always pass `password`, even if it is empty. Otherwise, if the key is encrypted,
+            # OpenSSL would prompt for the password on the terminal.
             context.load_cert_chain(cert_file, key_file, password=key_password)
     except OSError as error:
         raise url.make_option_error(

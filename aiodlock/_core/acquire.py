@@ -153,7 +153,7 @@ class AcquireLoop:
     _has_waiter_slot = True
     _local_waiter: LocalWaiter | None = None  # Set while waiting for a slot in a limiter.
     _local_wait_s = 0.0  # Seconds spent waiting in the client before the first request.
-    _is_connecting = False  # True if `_last_error` occurred while a connection was being opened.
+    _is_connecting = False  # True if `_last_error` is a timeout from opening a connection.
     _is_deadline_extended = False  # True once the connect timeout has been added to `_deadline`.
     _attempt_timeout = 0.0  # The timeout of the latest attempt.
 
@@ -198,8 +198,8 @@ class AcquireLoop:
             RuntimeError: The client was closed, the task already holds the lock and would wait
                 forever, or two Redlock nodes are the same server.
         """
-        # Each acquisition needs a slot in the lock's waiter limiter. A new limiter reserves a slot
-        # for the acquisition that created it, so only later acquisitions have to ask for one.
+        # Only a limited number of this client's acquisitions may compete for one lock on the
+        # server, so each needs a slot. If this is the only acquisition, it already has a slot.
         if self._waiter_limiter.user_count > 1:
             await self._wait_for_waiter_slot()
         is_last_attempt = False
@@ -239,10 +239,10 @@ class AcquireLoop:
             is_last_attempt = self._is_timed_out()
 
     def _raise_if_giving_up(self, *, is_last_attempt: bool) -> None:
-        """Decide whether to retry after a failed attempt. Return to retry, or raise to give up."""
-        # A wait without a timeout (an infinite deadline) gives up only after a long server outage.
-        # If the server responded to what was meant to be the final attempt, the outage is over.
-        # `_is_timed_out()` then returns False, and the wait continues.
+        """Raise an error if the client should stop trying to acquire after a failed attempt."""
+        # If the caller set no timeout, the deadline is infinite, and only a long server outage ends
+        # the wait. The server may have recovered and responded to the last attempt, so check
+        # `_is_timed_out()` again before giving up.
         if is_last_attempt and (self._deadline < math.inf or self._is_timed_out()):
             raise self._make_timeout_or_outage_error()
         # With wait_timeout=0, give up after one failed attempt. There are two exceptions, in which
@@ -268,8 +268,9 @@ class AcquireLoop:
     async def _wait_for_waiter_slot(self) -> None:
         """Wait behind the client's other waiters for this lock. Raises the same errors as `run`."""
         limiter = self._waiter_limiter
-        # After `hand_over()`, the lock stays held until `adopt()` takes it over. If `adopt()`
-        # queued behind the lock's waiters, they would block each other, so let it skip the queue.
+        # After `hand_over()`, the waiters cannot get the lock until `adopt()` has taken it over and
+        # the new holder has released it. Queueing behind them would block `adopt()` until its
+        # ticket expired, so `adopt()` skips the queue.
         if type(self.acquisition) is TicketAcquisition:
             limiter.acquire_beyond_limit()
             return
@@ -285,9 +286,9 @@ class AcquireLoop:
             limiter.admit_if_holder(waiter, holders)
         await self._wait_locally(waiter, self._deadline)
         if not (waiter.is_admitted or waiter.response or limiter.last_refusal):
-            # The wait timed out, but the server has not refused this lock to any of the client's
-            # tasks yet, so the lock may be free. Wait a little longer, in case this task gets a
-            # slot in the limiter or the server responds to another task's request.
+            # This task timed out while queued behind the client's other tasks. The server has not
+            # told any of them that the lock is held, so it may be free. Wait a little longer, until
+            # this task gets its turn or the server responds to one of the other tasks.
             waiter = self._create_local_waiter(limiter, Lane.NEW)
             await self._wait_locally(waiter, clock.now() + LAST_ATTEMPT_TIMEOUT_S)
         if not waiter.is_admitted:
@@ -318,8 +319,9 @@ class AcquireLoop:
 
     def _choose_lane(self, *, is_overdue: bool) -> Lane:
         if is_overdue or self._is_single_attempt:
-            # Acquisitions of one lock must reach the server in order. If neither this acquisition
-            # nor an earlier one has sent a request yet, wait behind the earlier one in `Lane.NEW`.
+            # Acquisitions of one lock must reach the server in order. If this is a first request,
+            # and other acquisitions are still waiting in `Lane.NEW` to send theirs, queue behind
+            # them. Using a different lane could let this request overtake them.
             would_overtake = not self._has_attempted and self._waiter_limiter.unsent_count
             return Lane.NEW if would_overtake else Lane.LAST_ATTEMPT
         if not self._has_attempted:
@@ -336,10 +338,13 @@ class AcquireLoop:
         return LocalWaiter(limiter, lane, self._started_at, max_outage_s)
 
     async def _wait_locally(self, waiter: LocalWaiter, deadline: float) -> None:
-        """Wait until `waiter` gets a slot in its limiter, is dismissed, or reaches `deadline`.
+        """Wait inside the client until `waiter` gets a slot in its limiter or `deadline` passes.
 
-        An acquisition with wait_timeout=0 ignores `deadline` here. Otherwise, it could fail to get
-        a free lock merely because the client's other acquisitions occupy all the slots.
+        The wait also ends if another acquisition receives a refusal or an error that makes this one
+        give up too.
+
+        If `wait_timeout` is 0, `deadline` is ignored. This keeps the acquisition from failing on a
+        free lock just because the client's other acquisitions occupy all the slots.
         """
         self._raise_if_closed()
         self.has_waited = True
@@ -388,10 +393,12 @@ class AcquireLoop:
     def _make_local_wait_error(
         self, response: Refused | TransientError | None
     ) -> LockTimeout | ServerUnreachable:
-        """Build the error for an acquisition that gave up while it was waiting in the client.
+        """Build the error for an acquisition that gave up while it was queued inside this client.
 
-        The wait can end early when another acquisition gets a refusal or an error from the server.
-        `response` is that refusal or error, or None if the wait timed out.
+        A queued acquisition can give up early because of the result of another acquisition's
+        request. For example, one with `wait_timeout=0` gives up when the server tells the task
+        ahead of it that the lock is held. `response` is the result of that request, or None if
+        this acquisition timed out instead.
         """
         name, limiter = self.acquisition.name, self._waiter_limiter
         requests = self._context.request_limiters[self._backend.get_shard(name)]
@@ -464,9 +471,9 @@ class AcquireLoop:
         # on a healthy server. If it does, keep the more useful error from an earlier attempt.
         if self._last_error is None or not is_timeout or timeout == self._options.request_timeout:
             self._last_error, self._is_connecting = error, is_timeout and is_connecting
-        # With wait_timeout=0, the deadline is one request timeout away, which may be too soon for a
-        # slow connection to open. If the user has set a connect timeout, add it to the deadline
-        # once.
+        # With wait_timeout=0, the whole acquisition must finish within `request_timeout`, which may
+        # be too short to open a slow connection. If the user has set a connect timeout, postpone
+        # the deadline by that amount, but only once.
         connect_timeout = self._context.factory.connect_timeout
         if self._is_single_attempt and connect_timeout and (is_timeout or is_connecting):
             if not self._is_deadline_extended:
@@ -537,9 +544,9 @@ class AcquireLoop:
     def _is_refusal_stale(self) -> bool:
         """Whether the last "lock is held" response is too old to justify a `LockTimeout`.
 
-        If a wait ends during an outage and this property is true, the caller gets
-        `ServerUnreachable` instead. The property is always true for a wait that has no timeout,
-        because such a wait must never raise `LockTimeout`.
+        A wait that ends during an outage raises `LockTimeout` if that response is recent, and
+        `ServerUnreachable` otherwise. A wait without a timeout must never raise `LockTimeout`, so
+        it always treats the response as too old.
         """
         max_age_s = self._options.request_timeout + clock.compute_poll_interval(
             self._timings.waiter_ttl_s
@@ -632,8 +639,9 @@ class QueuedAcquireLoop(AcquireLoop):
             delay = clock.apply_jitter(max_delay, random.random())
         refused = self._last_refusal
         # The server sends no notification when a lease expires, so the first waiter in the queue
-        # polls at the expiry time. For a `LockClient.run` job, every waiter polls at that time.
-        # Whichever poll arrives first makes the server notify the waiter at the front of the queue.
+        # polls at the expiry time. For the locks of `LockClient.run` and `LockClient.partition`
+        # (`is_standby`), the other waiters poll at that time too. If one of their polls arrives
+        # first, the server notices the expiry and notifies the first waiter.
         if refused and refused.ttl_left is not None and (refused.queue_position == 0 or is_standby):
             delay = min(delay, refused.ttl_left + _EXPIRY_SLACK_S)
         return delay

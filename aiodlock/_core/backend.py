@@ -85,7 +85,7 @@ class Acquisition(Generic[StateT]):
 
 
 class LeaseRef(Protocol[StateT]):
-    """The attributes of a lease that a backend needs. `value` identifies it on the server."""
+    """The lease attributes that a backend needs. `value` identifies the lease on the server."""
 
     acquisition: Acquisition[StateT]
     value: str
@@ -175,7 +175,7 @@ class NotOwned(NamedTuple):
 class OnceResult(NamedTuple):
     """The serialized result of a `LockClient.once` function, and how long to cache it.
 
-    `text` starts with `<fencing token>/`, so it is unique to each call.
+    `text` starts with `<fencing token>/`, so two runs of the function never have the same `text`.
     """
 
     text: str
@@ -272,7 +272,8 @@ class LockSnapshot(NamedTuple):
     Attributes:
         holders: The holders, ordered by expiry time. The list may be truncated.
         holder_count: The total number of holders.
-        queue: The waiters in order of arrival, if they were requested. The list may be truncated.
+        queue: The waiters in order of arrival, if the caller asked for the queue. The list may be
+            truncated.
         waiters: The total number of waiters.
         last_fencing_token: The most recent fencing token of this lock, if the backend stores it.
         foreign_type: The data type of the lock's key, if the key contains something other than a
@@ -486,10 +487,10 @@ class Backend(ABC, Generic[StateT]):
         return ""
 
     def copy_acquisition(self, original: Acquisition[StateT]) -> Acquisition[StateT]:
-        """Copy an acquisition from another backend instance, so that this one can extend its lease.
+        """Copy another backend instance's acquisition, so that this backend can extend the lease.
 
-        Used for `max_stall`. The other instance runs in a different thread, so read only those
-        attributes of `original` that never change.
+        Used for `max_stall`. The other backend runs in a different thread, so this method must read
+        only those attributes of `original` that never change.
         """
         copy: Acquisition[StateT] = Acquisition(original.name, original.token, original.is_shared)
         copy.is_copy = True
@@ -567,9 +568,9 @@ class Backend(ABC, Generic[StateT]):
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
         """Check whether the server is safe for locks with the given `ttl`.
 
-        The Redis and Redlock backends ignore `timeout`. They take at most 15 s plus one request
-        timeout, and return the results that they have by then. A connect timeout in the URL extends
-        that limit.
+        The Redis and Redlock backends ignore `timeout`. Instead, they limit their checks to 15 s
+        plus `request_timeout`, or longer if the URL sets `socket_connect_timeout`. If time runs
+        out, they return the results collected so far.
         """
 
     @abstractmethod
@@ -595,7 +596,7 @@ class SupportsQueue(Backend[StateT]):
 
     @abstractmethod
     def subscribe(self, token: str) -> None:
-        """Stay subscribed to notifications until `remove_waiter` is called for this owner token."""
+        """Subscribe to notifications, and stay subscribed until `remove_waiter(token)`."""
 
 
 class SupportsDowngrade(Backend[StateT]):
@@ -615,7 +616,10 @@ class SupportsHandOver(Backend[StateT]):
     async def hand_over(
         self, lease: LeaseRef[StateT], ticket: str, *, ttl_ms: int, timeout: float
     ) -> NotOwned | None:
-        """If the lease is still held, replace it with a ticket that is valid for `ttl_ms`."""
+        """Reserve the lock for `ttl_ms` milliseconds for the process that adopts `ticket`.
+
+        This ends `lease`. Returns `NotOwned` if `lease` no longer holds the lock.
+        """
 
 
 class SupportsResultCache(Backend[StateT]):
@@ -642,7 +646,7 @@ class SupportsTransactionGuard(Backend[StateT]):
     def build_guard_statement(
         self, lease: LeaseRef[StateT], placeholders: Sequence[str]
     ) -> tuple[str, tuple[object, ...]]:
-        """Return the only statement that `guard_transaction` runs, and its parameters.
+        """Return the SQL statement for `guard_transaction` to run, and its parameters.
 
         Does no I/O, and may be called from any thread. `placeholders` contains the database
         driver's markers for query parameters, such as `$1` or `%s`.

@@ -40,8 +40,8 @@ _WAIT_INTERVAL_S: Final = 0.5
 # `os.register_at_fork` is not enough, because uWSGI forks without running those handlers by
 # default.
 _loops: dict[int, _BackgroundLoop] = {}
-# A forked child keeps references to the loops of its ancestors. If such a loop were
-# garbage-collected in the child, it would unregister sockets that the ancestor is still using.
+# The event loops that this process inherited through a fork. This list keeps them from being
+# garbage-collected, which would unregister sockets that the parent process is still using.
 _inherited_loops: list[_BackgroundLoop] = []
 # The mutex that `get_loop` holds while it starts the loop, keyed by process ID.
 _start_mutexes: dict[int, threading.RLock] = {}
@@ -80,7 +80,8 @@ def get_caller() -> object:
 def has_finished(caller: object) -> bool:
     """Return whether a thread or greenlet from `get_caller` has finished."""
     if isinstance(caller, threading.Thread):
-        # Unlike `is_alive()`, this also works for threads that were not started by Python.
+        # Avoid `is_alive()`, which is unreliable for threads that were started outside Python, for
+        # example by a C extension.
         return caller not in threading.enumerate()
     return bool(getattr(caller, "dead", False))
 
@@ -137,12 +138,15 @@ class Call(Generic[_T]):
             self._start_and_wait()
 
     def abort(self, undo: Callable[[_T], Awaitable[object]] | None = None) -> None:
-        """Cancel the function and wait for it. If it has already returned, call `undo(result)`."""
+        """Cancel the function and wait for it to stop.
+
+        If the function returned a result before it could be cancelled, pass that result to `undo`.
+        """
 
         async def cancel_and_undo() -> None:
-            # The loop runs callbacks in order, so if the function was submitted before `abort` was
-            # called, it has started by now and can handle a cancellation. If `_task` is None, the
-            # function has already finished or was never submitted.
+            # The event loop starts calls in the order in which they were submitted, so the function
+            # cannot still be waiting to start. If `_task` is None, the function has finished or
+            # was never submitted.
             if self._task is not None and self._task.cancel():
                 await asyncio.wait((self._task,))
             if self._has_result and undo is not None:
@@ -261,7 +265,9 @@ class _BackgroundLoop(asyncio.SelectorEventLoop):
             self.add_reader(self._event_fd, self._run_submitted, self._event_fd)
 
     def submit(self, callback: Callable[[], None]) -> None:
-        """Schedule `callback`, which must not raise, from any thread. Callbacks run in order.
+        """Schedule `callback` to run on this loop. This method can be called from any thread.
+
+        Callbacks run in the order they were submitted, and must not raise exceptions.
 
         This is a faster version of `call_soon_threadsafe`. On Linux, it wakes the loop with an
         eventfd instead of a socket pair, which saves about 10% of the CPU time of an uncontended
@@ -341,8 +347,8 @@ def _run_loop(started: _Event, errors: list[Exception]) -> None:
     finally:
         started.set()
     if not is_first:
-        # If `get_loop` is interrupted while it waits for the loop's thread to start, the next call
-        # can start a second thread. The other thread registered its loop first, so discard ours.
+        # Another thread has already registered a loop, so discard ours. This can happen if
+        # `get_loop` is interrupted while one thread is starting, and the next call starts another.
         loop.close()
         return
     while True:

@@ -14,8 +14,9 @@ their sizes.
 
 An acquisition that finds no free slot waits in the client, and is called a local waiter.
 
-The limits cannot make nested locks deadlock, because a task that holds a lock occupies no slot, and
-a waiter occupies no request slot between its polls. Extensions and releases bypass both limiters.
+The limiters cannot cause a deadlock when a task holds one lock and waits for another. A lock that
+is already held uses no slots, and a waiter frees its slot in the server's `Limiter` after each
+request. Extensions and releases bypass both limiters.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class StartPacer:
 
     def __init__(self) -> None:
         self.is_active = False
-        """Whether a burst is being started in batches. If so, new acquisitions must queue too."""
+        """Whether acquisitions are being started in batches, so new ones must wait their turn."""
         self._turns: deque[asyncio.Future[None]] = deque()
 
     def wait_for_turn(self) -> asyncio.Future[None]:
@@ -75,10 +76,12 @@ class StartPacer:
 class Lane(enum.IntEnum):
     """The queue in which an acquisition waits for a slot in a limiter.
 
-    A limiter serves its lanes in rotation, and each lane in FIFO order, so a burst in one lane
-    cannot starve the others. For example, suppose that many tasks are polling for a lock whose
-    holder needs a second lock to finish its work. If polls had priority, they could occupy every
-    slot, and the holder could never request the second lock.
+    A limiter caps how many acquisitions can proceed at once, and has one queue (lane) for each kind
+    of acquisition. The lanes take turns, and each lane is served in FIFO order.
+
+    No lane has priority, because it could starve the others. For example, suppose that many tasks
+    are polling for lock A, and its holder needs lock B to finish its work. If polls had priority,
+    they could occupy every slot, and the holder could never request lock B.
     """
 
     NEW = 0
@@ -98,8 +101,8 @@ class LocalWaiter:
         started_at: When the acquisition began.
         max_outage_s: How long the acquisition tolerates an outage before it gives up.
         is_admitted: Whether the waiter was given a slot.
-        response: The refusal or error that made this waiter give up, if any. A local waiter sends
-            no requests, so this is a response that another acquisition received.
+        response: The refusal or error that made this waiter give up, if any. It comes from another
+            acquisition's request, because a local waiter sends no requests of its own.
     """
 
     __slots__ = (
@@ -198,7 +201,7 @@ class Limiter:
                 self._dequeue(waiter)
 
     def release(self) -> None:
-        """Free a slot and give it to the next waiter. The queues (see `Lane`) take turns."""
+        """Free a slot and give it to the next waiter, serving each `Lane` in turn."""
         self._slots_in_use -= 1
         lanes = self._lanes
         while lanes and self._slots_in_use < self._limit:
@@ -223,15 +226,16 @@ class Limiter:
     def record_failure(self, error: TransientError, sent_at: float) -> None:
         """Record a failed request, which starts or continues an outage.
 
-        A waiter that has waited through `max_outage_s` seconds of the outage is woken with `error`.
+        Each waiter tolerates an outage for up to its `max_outage_s` seconds. If a waiter has
+        already waited that long during this outage, end its wait with `error`.
         """
         now = clock.now()
         if self.error is None:
             self.outage_started_at, self._first_failure_at = max(sent_at, self.responded_at), now
         self.error = error
         # If the event loop was blocked, all the requests in flight can time out although the server
-        # is healthy. Those failures do not prove an outage, so give up on waiters only when a
-        # request that was sent after the first failure has also failed.
+        # is healthy. Those failures do not prove an outage, so pass the error to the waiters only
+        # if this request was sent after the first failure was recorded.
         if self._lanes and sent_at >= self._first_failure_at and now >= self._next_outage_check_at:
             self._next_outage_check_at = now + _OUTAGE_CHECK_INTERVAL_S
             for waiters in self._lanes.values():
@@ -278,7 +282,7 @@ class WaiterLimiter(Limiter):
     last_refusal: Refused | None = None
     """The most recent response in which the server refused the lock."""
     is_blocked = False
-    """Whether the server has refused the lock to a task of this client that is still waiting."""
+    """Whether one of this client's tasks was refused the lock and is still waiting for it."""
     _non_blocking: dict[LocalWaiter, None] | None = None  # Used as an ordered set.
     _new_waiters: dict[object, LocalWaiter] | None = None
 
@@ -289,9 +293,10 @@ class WaiterLimiter(Limiter):
     def dismiss_when_blocked(self, waiter: LocalWaiter) -> None:
         """Make a waiter with wait_timeout=0 give up as soon as an earlier waiter is refused.
 
-        Even if all of the limiter's slots are taken, the lock may still be available. For example,
-        the tasks ahead of `waiter` may all be readers that can share the lock. `waiter` therefore
-        stays in line until the server refuses the lock to one of those tasks.
+        Such a waiter must not give up just because all of the limiter's slots are taken, since it
+        may still be able to get the lock. For example, it and the tasks ahead of it may all be
+        readers. It therefore waits for a slot, unless the server refuses the lock to one of those
+        tasks.
         """
         if self._non_blocking is None:
             self._non_blocking = {}
@@ -302,9 +307,9 @@ class WaiterLimiter(Limiter):
     def record_refusal(self, refused: Refused, *, is_waiting: bool) -> None:
         """Record that the server refused the lock to one of this client's acquisitions.
 
-        `is_waiting` is true if that acquisition will keep waiting for the lock. In that case, any
-        acquisitions with wait_timeout=0 that are still queued in this limiter give up, because
-        they cannot get the lock immediately.
+        `is_waiting` is true if that acquisition will keep waiting for the lock. Acquisitions queued
+        behind it in this limiter then cannot get the lock immediately, so those with
+        `wait_timeout=0` give up.
         """
         self.last_refusal = refused
         if is_waiting:
@@ -316,9 +321,10 @@ class WaiterLimiter(Limiter):
     def admit_if_holder(self, waiter: LocalWaiter, holders: Iterable[LeaseController]) -> None:
         """Let `waiter` bypass the limit if the current task already holds the lock.
 
-        Every slot may be taken by an acquisition that is waiting for this task to release the lock.
-        If this task then waited for a slot, it would hang forever. Instead, it sends its request,
-        so that the client can detect the deadlock from the server's response.
+        A task may try to acquire a lock that it already holds. If all of the limiter's slots belong
+        to other tasks that are waiting for that lock, no slot will ever become free. The holder's
+        request is therefore sent without waiting for a slot. If the server refuses the request, the
+        client can report the deadlock instead of hanging.
 
         `holders` contains this client's leases on the lock.
         """

@@ -20,8 +20,8 @@ _DRIFT_MARGIN_S: Final = 0.002
 
 # The watchdog rounds the time of each extension down to a multiple of 5 ms (one tick). Leases that
 # are due in the same tick can then share one timer and one request. If an extension is more than
-# `_LONG_DELAY_S` away, its time is rounded down to a multiple of several ticks. This limits the
-# number of timers to about 2000 for any number of leases with the same TTL.
+# `_LONG_DELAY_S` away, its time is rounded down in larger steps, which grow with the delay. As a
+# result, leases with the same TTL need at most about 2000 timers, however many leases there are.
 TIMER_TICK_S: Final = 0.005
 _LONG_DELAY_S: Final = 0.2
 _LONG_DELAY_TICK_MULTIPLE: Final = 4

@@ -15,8 +15,8 @@ loop's thread or can be called in any thread.
 
     Method                Trigger                             Thread  Request sent
     --------------------  ----------------------------------  ------  -----------------------------
-    release               Lease.release(), or client closing  loop    Release; a failure is raised
-    release_on_exit       The `async with` block ends         loop    Release; a failure is returned
+    release               Lease.release(), or client closing  loop    Release; raises any error
+    release_on_exit       The `async with` block ends         loop    Release; returns any error
     schedule_release      The block's coroutine is destroyed  any     Release, if the loop runs
     on_garbage_collected  The Lease is collected while held   any     None; the lock expires
     abandon               Client closed, or the loop stopped  any     None; the lock expires
@@ -24,8 +24,9 @@ loop's thread or can be called in any thread.
 
 `hand_over` and `store_result` also end a lease. They send their own request instead of a release.
 
-All other methods that change state run in the client's event loop, so the code between two awaits
-is atomic. With the `max_stall` option, another thread can also move the deadline (see `stall.py`).
+All other methods that change state run in the client's event loop, so no other task can interrupt
+them between two awaits. With the `max_stall` option, however, a background thread can also extend
+the lease and update its deadline (see `stall.py`).
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ class GuardForController(Protocol):
     """The part of `StallGuard` that a controller uses."""
 
     def add(self, controller: LeaseController, deadline: float) -> LeaseStateMachine:
-        """Keep a new lease alive whenever the event loop is blocked. Return its state machine."""
+        """Register a lease to extend if the event loop is blocked, and return its state machine."""
 
     def discard(self, controller: LeaseController) -> None:
         """Stop extending a lease during event loop stalls. Thread-safe."""
@@ -107,13 +108,13 @@ class LeaseController:
     is_finished = False
     """Whether the lease has ended and needs no further cleanup."""
     has_waited = False
-    """Whether the acquisition took more than one attempt, or had to wait in the client."""
+    """Whether the acquisition took several attempts, or was queued inside the client."""
     is_release_confirmed = False
     """Whether the server confirmed the release. If so, any requested cooldown is in effect."""
     due_tick: int | None = None
     """When the next extension is due, in units of `clock.TIMER_TICK_S`. None if not scheduled."""
     reentrant_lease_ref: weakref.ref[object] | None = None
-    """A weak reference to the `Lease`, set only if it is reentrant."""
+    """A weak reference to the `Lease`, or None if the lock is not reentrant."""
     acquiring_thread: object = None
     """The thread or greenlet that acquired the lease. Set only by `aiodlock.sync`."""
     scopes: tuple[LeaseScope, ...] = ()
@@ -223,7 +224,8 @@ class LeaseController:
     def should_keep_extending(self) -> bool:
         """Return whether the watchdog should keep extending the lease.
 
-        While the client closes, a lease is still extended until its `async with` block has exited.
+        Closing the client does not stop the extensions immediately if an `async with` block is
+        still using the lease.
         """
         machine = self._machine
         if self.is_finished or self._release_started:
@@ -348,9 +350,9 @@ class LeaseController:
         """Implement `Lease.guard`."""
         backend = self.get_guard_backend()
         self.check_event_loop()
-        # When a lease is lost, the task that holds it is normally cancelled. If that task is the
-        # caller, this method raises an exception instead, because a cancellation would interrupt
-        # the rollback of the caller's transaction.
+        # When a lease is lost, the task that holds it is normally cancelled. If that same task
+        # called `guard()`, a cancellation would interrupt the rollback of its transaction. In that
+        # case, only raise an exception and do not cancel the task.
         cancel_scopes = self.owner is not get_current_owner()
         if self.expire_if_overdue(cancel_scopes=cancel_scopes):
             failure = f"Failed to set up a transaction guard for lock {self.name!r}"
@@ -387,8 +389,8 @@ class LeaseController:
 
     def cancel_scopes(self) -> None:
         """Cancel the `async with` blocks that hold the lease, unless `on_lost` is "raise"."""
-        # Once the release has started, the block is already exiting. It is too late for the block
-        # to convert a cancellation into `LeaseLostError`, so do not cancel it.
+        # A block that has started to release the lease is already exiting. Do not cancel it,
+        # because it could no longer convert the `CancelledError` into `LeaseLostError`.
         if self.cancel_on_loss and not self._release_started:
             for scope in self.scopes:
                 scope.cancel()
@@ -427,8 +429,8 @@ class LeaseController:
         self.check_event_loop()
         if self._stall_guard is not None:
             # While the event loop was blocked, the `StallGuard` thread may have found that the
-            # server no longer has the lease. The thread only sets the lease's deadline to the
-            # current time, so check the deadline and mark the lease as lost before releasing.
+            # server no longer has the lease. In that case, the thread sets the lease's deadline to
+            # the current time, but does not mark the lease as lost. Do that here, before releasing.
             self.expire_if_overdue(cancel_scopes=False)
         try:
             return (await self._release()).removed
@@ -480,7 +482,7 @@ class LeaseController:
     async def _end_lease_with_request(
         self, request: Awaitable[NotOwned | None], failure_message: str
     ) -> None:
-        """End the lease with `request`, which hands the lock over or stores a `once()` result."""
+        """Await a request that ends the lease by handing it over or storing a `once()` result."""
         self.mark_released()
         self._context.stop_extending(self)
         with translate_errors(failure_message, name=self.name):
@@ -515,8 +517,8 @@ class LeaseController:
             self.expire_if_overdue(cancel_scopes=False)
             self.background.start(self._release(), "releasing", self.name)
 
-        # A forked child process must not schedule a release on its parent's event loop. The child
-        # marks every lease that it inherits as finished, so it always returns here for those.
+        # After a fork, the child process marks every inherited lease as finished. This check
+        # therefore also keeps the child from scheduling a release on its parent's event loop.
         if self.is_finished:
             return
         if self.loop.is_running():
@@ -580,7 +582,7 @@ class LeaseController:
             self._scopes_exited.set()
 
     async def wait_scopes_exited(self) -> None:
-        """Wait until every `async with` block has exited."""
+        """Wait until every `async with` block that uses this lease has exited."""
         if self.scopes:
             if self._scopes_exited is None:
                 self._scopes_exited = asyncio.Event()
@@ -608,7 +610,7 @@ class LeaseController:
             error.add_note(f"aiodlock: {self.make_lost_error()}")
 
     def emit_job_failed(self, error: BaseException) -> None:
-        """Emit a `job_failed` event for the job that holds this lease, if it is still active."""
+        """If this lease is still active, emit a `job_failed` event for the job that holds it."""
         if self._machine.is_active and self._machine.tracker is not None:
             self._machine.tracker.on_job_failed(error, self.remaining)
 
@@ -645,8 +647,8 @@ class LeaseController:
     async def _release(self, *, has_caller: bool = True) -> ReleaseResult:
         """Release the lease. If the request is cancelled or fails, retry it in the background.
 
-        `has_caller` is false for the background retry that follows a cancellation. That retry emits
-        no event, and is not repeated if it is cancelled too.
+        After a cancellation, this method calls itself in the background with `has_caller=False`.
+        The second call emits no release event. If it is also cancelled, there is no third call.
         """
         self.mark_released()
         watchdog_task = self._context.stop_extending(self)

@@ -47,7 +47,9 @@ class Credentials:
         return cls(get_password)
 
     async def fetch(self, default_user: str = "") -> tuple[str, str]:
-        """Return the user name and the password. The caller must apply a timeout.
+        """Return the user name and the password.
+
+        This method has no timeout of its own, so the caller must apply one.
 
         Raises:
             TransientError: The user's password function raised an exception or returned an invalid
@@ -107,9 +109,9 @@ def _get_provider_method(provider: object) -> Callable[[], Any]:
             f"got {type(provider).__qualname__}. "
             "To use a function, pass it as the 'password' argument."
         )
-    # Use `get_credentials_async` only if the provider overrides it. The default implementation logs
-    # a warning and calls the blocking `get_credentials`. In redis-py 5.2, the base class has no
-    # `get_credentials_async` method.
+    # Use `get_credentials_async` only if the provider overrides it, because the base class's
+    # version just logs a warning and calls the blocking `get_credentials`. `getattr` is needed
+    # because the base class does not have this method in redis-py 5.2.
     inherited = getattr(CredentialProvider, "get_credentials_async", None)
     is_async = getattr(type(provider), "get_credentials_async", None) is not inherited
     return provider.get_credentials_async if is_async else provider.get_credentials

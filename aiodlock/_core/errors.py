@@ -56,9 +56,9 @@ LOST_REASON_MESSAGES: Final = {
 class LockError(Exception):
     """Base class of the errors from lock operations.
 
-    Every error can be created from a message alone, as in `LockTimeout("busy")`. Its attributes
-    then have placeholder values, such as None, 0 or an empty string. This happens when a task queue
-    stores an error as JSON and later recreates it. Pickling preserves the attributes.
+    A task queue that stores an error as JSON recreates it from the message alone, as in
+    `LockTimeout("busy")`. Every subclass supports this, but the new error's attributes have
+    placeholder values, such as None, 0 or an empty string. Pickling preserves the attributes.
 
     Attributes:
         name: The name of the lock.
@@ -132,7 +132,8 @@ class NotAllowedError(LockError):
 class WrongLockTypeError(LockError):
     """The lock's key holds other data or a different type of lock. Retrying will not help.
 
-    This error is also raised if the lock's fencing counter on the server is invalid.
+    This error is also raised if the Redis key that stores the last fencing token holds something
+    other than a valid token.
     """
 
 

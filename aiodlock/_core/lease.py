@@ -110,8 +110,8 @@ class Lease:
             min_left: The required remaining time in seconds, at least 0.
 
         Raises:
-            LeaseLostError: The lease was lost. If the reason is `TOO_LITTLE_TIME`, it is still
-                held but less than `min_left` seconds remain.
+            LeaseLostError: The lease was lost, or fewer than `min_left` seconds remain. In the
+                second case, the lease is still held and the error's reason is `TOO_LITTLE_TIME`.
             RuntimeError: The lease was released.
             TypeError, ValueError: `min_left` is invalid.
         """
@@ -319,9 +319,10 @@ class Lease:
         # another thread can mark the lease as lost at any moment.
         was_held = controller.is_held
         controller.on_garbage_collected()
-        # Do not warn if the lease is in an `async with` block. The block's coroutine is being
-        # garbage-collected too, and closing that coroutine releases the lock. Depending on the
-        # Python version, that can happen before or after this method runs.
+        # If an `async with` block is still using the lease, the block's coroutine is being
+        # garbage-collected too. Python closes that coroutine, which releases the lock, so do not
+        # warn. The lock may still be held here, because some Python versions call this method
+        # before they close the coroutine.
         if was_held and not controller.scopes:
             _warn(
                 f"The lease on {self.name!r} was garbage-collected while held. The lock stays "

@@ -79,8 +79,9 @@ class LockInfo:
 
     Args:
         held: Whether the lock has a holder.
-        holder: The first holder's `<label>:<client id>`, or the stored value if another library
-            holds the lock. None if the lock is free.
+        holder: The holder's `<label>:<client id>`, or the stored value if another library holds the
+            lock. If there are several holders, this is the first one in `holders`. None if the lock
+            is free.
         ttl_left: Seconds until the first holder's lease expires. None if there is no TTL.
         fencing_token: The first holder's fencing token, if there is one.
         waiters: The number of waiters in the server's queue.
@@ -175,10 +176,13 @@ class Lock:
         """Acquire the lock and return its lease, or return None if the wait times out.
 
         By default, this makes one attempt and does not join the queue. Queued waiters have
-        priority, so the result is also None if the lock is free but others are waiting for it. If
-        there is no response, the request is retried until `request_timeout` has elapsed, plus the
-        connect timeout if the URL sets one. If the client has too many requests in flight, the
-        attempt first waits for its turn. Cancellation behaves as in `acquire`.
+        priority, so the result is also None if the lock is free but others are waiting for it.
+
+        Even a single attempt can take time. If the client has too many requests in flight, it
+        delays the request. If the server does not respond, the client retries for up to
+        `request_timeout` seconds, plus the connect timeout if the URL sets one.
+
+        Cancellation behaves as in `acquire`.
 
         Args:
             wait_timeout: Maximum wait in seconds, or None for no limit. Defaults to one attempt.
@@ -269,15 +273,16 @@ class Lock:
         )
 
     async def _acquire_when_awaited(self, wait_timeout: float | None) -> Lease:
-        # Calling `_acquire` immediately binds the client to the running event loop. There may be no
-        # running loop yet, as in `asyncio.run(lock.acquire())`, so delay the call until the await.
+        # `_acquire` needs a running event loop as soon as it is called. In
+        # `asyncio.run(lock.acquire())`, the loop starts only after `acquire()` has returned. This
+        # wrapper therefore calls `_acquire` only when the coroutine is awaited.
         return await self._acquire(wait_timeout)
 
     async def _break_lease(self, current_value: str) -> bool:
         parsed = tokens.parse_lock_value(current_value)
-        # The owner token normally identifies the lease to remove. However, all the cooldowns that a
-        # client starts have the same placeholder token, so a delayed request could remove a later
-        # cooldown by mistake. Identify a cooldown by the lock's whole value instead.
+        # The owner token normally identifies the lease to remove. However, a lock in cooldown has a
+        # placeholder owner token, which the client reuses for every cooldown. If this request were
+        # delayed, that token could match a later cooldown, so match the lock's whole value instead.
         token = (
             parsed.owner_token
             if parsed and not tokens.is_cooldown(current_value)
@@ -291,7 +296,8 @@ class Lock:
         )
         released = await self._translate_errors(request)
         # If the first attempt removed the lease but its response was lost, the retry finds nothing
-        # to remove. The caller has just seen the lease, so treat a retried request as a success.
+        # to remove. The lease existed when the caller read `current_value` just before this call,
+        # so if the request was retried, assume that the first attempt removed it.
         return released.removed or released.was_retried
 
     async def _discard_result(self, result: ResultRecord) -> None:
@@ -304,10 +310,10 @@ class Lock:
     async def _discard_result_cached_by(
         self, holders: Sequence[HolderRecord]
     ) -> ResultRecord | None:
-        """Delete the `once` result that one of `holders` cached, if any, and return its record.
+        """Delete and return the result that one of `holders` cached with `LockClient.once`, if any.
 
-        `break_lock` first inspects the lock and then removes its holders. A `once` call can finish
-        between those two steps, and its result would otherwise stay cached.
+        `break_lock` first inspects the lock and then removes its holders. A holder can cache a
+        result between those two steps, so `break_lock` calls this method afterward to delete it.
         """
         backend, timeout = self._get_or_create_runtime().backend, self._options.request_timeout
         fencing_tokens = {record.fencing_token for record in holders if record.access is None}
@@ -388,9 +394,9 @@ def pop_entry_for_exiting_block(
     """
     if len(entries) == 1:
         return entries.pop()
-    # If a task is garbage collected while it is inside the block, the block exits while unrelated
-    # code is running, so the current task is not its owner. Each entry has a weak reference to its
-    # owner, and that reference has been cleared by then. In that case, look for an owner of None.
+    # An entry's owner is the task that entered the block. If that task is garbage-collected, the
+    # block exits without being able to await, and the current task is an unrelated one. The entry's
+    # weak reference to its owner is already cleared, so look for an entry whose owner is None.
     owner = get_current_owner() if can_await_during_exit(error) else None
     for index in range(len(entries) - 1, -1, -1):
         if get_owner(entries[index]) is owner:

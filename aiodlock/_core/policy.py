@@ -21,7 +21,7 @@ from .tasks import describe_current_owner, get_current_owner
 
 
 class LockPolicy:
-    """Base class for the behavior of a lock type. The default is exclusive and non-reentrant."""
+    """Defines how a lock type behaves. This base class is for exclusive, non-reentrant locks."""
 
     token_suffix = ""
     """Appended to the owner token to request a read lock, write lock or semaphore permit."""

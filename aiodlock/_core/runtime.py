@@ -121,8 +121,7 @@ class ClientRuntime:
             if isinstance(error, asyncio.CancelledError) and not acquire_loop.acquisition.was_sent:
                 # The traceback keeps the acquisition's frames and objects alive. If thousands of
                 # waiters are cancelled at once, the garbage collector blocks the event loop while
-                # it scans all those objects. Clear the traceback so that they can be freed. Python
-                # still adds the callers' frames as the exception propagates.
+                # it scans all those objects. Clear the traceback so that they can be freed.
                 error.__traceback__ = None
             raise
         finally:
@@ -171,13 +170,15 @@ class ClientRuntime:
     ) -> None:
         """Remove any queue entry or lease that a failed acquisition left on the server.
 
-        The cleanup normally runs in the background. This method waits for it if the caller was
-        cancelled. It also waits if the acquisition failed because the caller already holds the
-        lock. In that case, the leftover queue entry would block the caller's next attempt.
+        The cleanup normally runs in the background. This method waits for it in two cases:
 
-        If many acquisitions fail at once, their cleanup requests could delay extensions. Therefore,
-        only `waiters_per_lock` cleanups run at a time, and the rest are queued. This method does
-        not wait for a queued cleanup.
+        - The caller was cancelled.
+        - The caller requested a lock that it already holds. The leftover queue entry would block
+          the caller's next attempt.
+
+        If many acquisitions fail at once, their cleanup requests could delay lease extensions. Once
+        `waiters_per_lock` cleanups are running, further ones are therefore postponed, and this
+        method returns without waiting. A cleanup in the second case above is never postponed.
         """
         acquisition = acquire_loop.acquisition
         if not acquisition.needs_release or get_running_loop_or_none() is not self.loop:
@@ -222,9 +223,10 @@ class ClientRuntime:
             await self.backend.release(acquisition, timeout=options.request_timeout)
         except TransientError:
             retry_release_in_background(self, acquisition, options)
-            # The server is not responding, so the queued cleanups would probably time out too, and
-            # closing the client would have to wait for each of them. Turn them into background
-            # retries, which stop when the client closes.
+            # The server is not responding, so the releases queued in `_pending_aborts` would
+            # probably time out too. Closing the client would have to wait for each of those
+            # timeouts. Retry the releases in the background instead, because background retries
+            # stop when the client closes.
             while self._pending_aborts:
                 retry_release_in_background(self, *self._pending_aborts.popleft())
             raise

@@ -58,9 +58,11 @@ class LeaseScope:
         task = asyncio.current_task()
         assert task is not None
         # Use a weak reference, so that a long-lived lock does not keep an abandoned task alive.
-        # When the garbage collector closes such a task's coroutine, `pop_entry_for_exiting_block`
-        # expects this reference to return None already. Python 3.15 and later clear a weak
-        # reference that early only if it has a callback, so pass a callback that does nothing.
+        #
+        # When such a task is garbage-collected, its coroutine is closed, which exits the block.
+        # `pop_entry_for_exiting_block` then finds the block by looking for a cleared reference.
+        # Python 3.15 and later clear the reference before closing the coroutine only if the
+        # reference has a callback, so pass a callback that does nothing.
         self._task = weakref.ref(task, lambda _: None)
         caller = blocking_caller.get()
         self._owner: Callable[[], object] = self._task if caller is None else weakref.ref(caller)
@@ -185,8 +187,8 @@ class LeaseScope:
 
         If the block raised an exception, re-raising `cancelled` would replace that exception.
         Instead, this method cancels the task again in the next iteration of the event loop, without
-        changing `Task.cancelling()`. The task is not cancelled if the cancellation has been
-        withdrawn by then, for example because an enclosing `asyncio.timeout` has exited.
+        changing `Task.cancelling()`. It skips this step if `Task.uncancel()` has withdrawn the
+        original cancellation by then, as an expired `asyncio.timeout` does when it exits.
 
         Does nothing inside a cancelled AnyIO scope, because AnyIO keeps cancelling the task anyway.
         """

@@ -12,10 +12,10 @@ The two threads share only the following state, which a mutex protects:
 Everything else about a lease belongs to the client's event loop. In particular, the guard never
 marks a lease as lost and never calls an observer. It only moves the deadline.
 
-A signal handler or a finalizer can interrupt a thread that holds the mutex, and then wait for
-another thread, for example by calling the blocking client. If that other thread were blocked on the
-mutex, the two would deadlock. The guard therefore lets the background loop run other tasks while it
-waits for the mutex. For the same reason, checking an unexpired lease does not take the mutex.
+A signal handler or a finalizer can run in a thread that holds the mutex. If it calls the blocking
+client, that thread waits for the background loop. If the background loop were blocked on the mutex,
+the two would deadlock. While the guard waits for the mutex, it therefore lets the background loop
+run other tasks. To avoid similar deadlocks, checking an unexpired lease does not take the mutex.
 
 The guard and the client use different connections, so an extension from the guard can reach the
 server after the client has released the lease or handed it over. That is harmless. The server
@@ -104,7 +104,8 @@ class SharedStateMachine(LeaseStateMachine):
     """
 
     # Why the `StallGuard` stopped extending the lease: either the lease is gone from the server, or
-    # it has reached `max_hold`. Once the deadline passes, the lease is lost with this reason.
+    # it has reached `max_hold`. When the lease expires, this is reported as the reason for the
+    # loss.
     _expiry_reason: LostReason | None = None
 
     def _advance(self, deadline: float) -> None:
@@ -131,7 +132,7 @@ class SharedStateMachine(LeaseStateMachine):
             return self._expiry_reason or super().classify_expiry()
 
     def is_overdue(self, ttl: float) -> bool:
-        """Return whether the lease is still valid but has missed its regular extension."""
+        """Return whether the lease is still valid but the watchdog is late in extending it."""
         with _locked():
             return self._expiry_reason is None and 0 < self.remaining < ttl * _OVERDUE_FRACTION
 
@@ -212,13 +213,14 @@ class StallGuard:
         # Only the background loop uses these attributes.
         self._wakeup = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
-        # For each lease with a request in flight, when to send another request.
+        # For each lease that is being extended, the time at which to retry if no reply has arrived.
         self._retry_at: dict[LeaseController, float] = {}
-        # Each warning is logged once per stall. A stall is identified by its start time, and these
-        # attributes record the last stall for which each warning was logged.
+        # The warnings about a blocked event loop and a failed extension are each logged only once
+        # per stall. These attributes hold the start time of the last stall that caused the warning.
         self._stall_logged_at = self._failure_logged_at = -math.inf
 
-        # Use an empty context, so that the guard does not keep the caller's context variables.
+        # A task copies the current context variables and keeps their values alive. Start the
+        # guard's long-running task in an empty context, so that the caller's values can be freed.
         self._background_loop = background_loop.get_loop()
         self._done = Context().run(
             asyncio.run_coroutine_threadsafe,
@@ -229,7 +231,7 @@ class StallGuard:
     # Methods that the client calls
 
     def add(self, controller: LeaseController, deadline: float) -> LeaseStateMachine:
-        """Start guarding a new lease, and return its state machine."""
+        """Register a lease to extend if the event loop is blocked, and return its state machine."""
         machine = SharedStateMachine(deadline, True, controller.options.max_hold)
         with _locked():
             self._leases[controller] = machine
@@ -307,9 +309,9 @@ class StallGuard:
         """
         async with _locked_async():
             if not self._leases:
-                # There are no leases to protect, so do not wake the client's loop. A blocked loop
-                # cannot acquire a lease, so any stall that affects a new lease must begin after
-                # this moment. It is therefore safe to record the loop as responsive now.
+                # There are no leases to protect, so record the client's loop as responsive without
+                # probing it. This is safe even if the loop is blocked now, because it must run
+                # again before it can acquire a lease.
                 self._responsive_at = clock.now()
                 return None
             is_unanswered, self._is_probing = self._is_probing, True
@@ -318,8 +320,9 @@ class StallGuard:
             with contextlib.suppress(RuntimeError):  # The loop has just been closed.
                 self._loop.call_soon_threadsafe(self._answer_probe)
             return None
-        # The previous callback has not run, so the loop is either blocked or stopped. The tasks of
-        # a stopped loop may never resume, so let their leases expire.
+        # The loop has not run the `_answer_probe` callback that was scheduled earlier, so it is
+        # either blocked or stopped. If it is stopped, its tasks may never resume, so let their
+        # leases expire.
         if not self._loop.is_running():
             return None
         return stalled_at if clock.now() < stalled_at + self._max_stall else None
@@ -328,9 +331,9 @@ class StallGuard:
         async with _locked_async():
             thread_id, leases = self._thread_id, self._leases.copy()
             overdue = [each for each in leases if leases[each].is_overdue(each.options.ttl)]
-        # A batch's timeout depends on the lease that expires first. To keep the timeout from being
-        # much too short for the other leases, batch leases together only if their remaining times
-        # are within a factor of two.
+        # A batch must finish before any of its leases expires, even if the others have much more
+        # time left. Therefore, put leases in the same batch only if their remaining times are
+        # within a factor of two of each other.
         groups: dict[tuple[int, int], list[_LeaseCopy]] = defaultdict(list)
         now = clock.now()
         for controller in overdue:
@@ -349,10 +352,11 @@ class StallGuard:
         now = clock.now()
         remaining = min(lease.deadline for lease in batch) - now
         # The first request can be slow, because this thread may have to connect and must compete
-        # with the blocking code for the GIL. Its timeout is therefore all the time that is left
-        # until the first lease expires. If there is no response after half of that time, a retry is
-        # sent in parallel. The retry has a shorter timeout, because a batch returns no results
-        # until every lease in it has received a response or timed out.
+        # with the blocking code for the GIL. Let it run until the earliest deadline in the batch.
+        # If there is no response halfway to that deadline, a retry is sent in parallel.
+        #
+        # A batch returns all of its results at once, so one slow response delays the others. Give
+        # a retry only half of the remaining time, so that it returns before any lease expires.
         is_retry = any(lease.controller in self._retry_at for lease in batch)
         self._retry_at.update((lease.controller, now + remaining / 2) for lease in batch)
         task = asyncio.create_task(

@@ -58,7 +58,7 @@ class LeaseStateMachine:
         return self.deadline - clock.now()
 
     def begin_extension(self, ttl: float) -> ExtendRequest:
-        """Record the start of an extension, and return `ttl` capped at the `max_hold` limit."""
+        """Mark an extension as pending, and return a request for `ttl`, limited by `max_hold`."""
         self._extension_pending = True
         return self.make_request(ttl)
 
@@ -113,10 +113,11 @@ class LeaseStateMachine:
         return True
 
     def on_release_rejected(self, current_value: str | None) -> None:
-        """Change the state from "released" to "lost" if the server no longer had the lease.
+        """Handle a release request that found that the server no longer had the lease.
 
-        If the lease's deadline has passed, the state stays "released". The lease may have been
-        valid for the whole `async with` block, and expired while the release request was in flight.
+        If the lease's deadline has not passed, the state changes from "released" to "lost".
+        Otherwise, it stays "released", because the lease may have expired only after the
+        `async with` block ended, while the request was in flight.
         """
         if self.state == "released" and self.remaining > 0:
             self.state, self.reason = "lost", self.classify_loss(current_value)

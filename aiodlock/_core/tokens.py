@@ -9,11 +9,12 @@
     suffix       = "r" (read lock) | "w" (write lock) | "s" permits (semaphore)
     ticket       = URL-safe Base64, without padding, of: value " " lock_name
 
-The number is normally a random 64-bit secret that identifies one acquisition. The following special
-cases use the same format:
+The `number` field is normally a random 64-bit secret that identifies one acquisition. Some values
+have a special meaning, which is encoded in their fields as follows:
 
     Cooldown           The number is 0.
-    Tick record        A cooldown whose label is a cron tick in UTC, as in "tick-20300101T030000Z".
+    Tick record        The number is 0, and the label is the scheduled time of a cron run in UTC,
+                       as in "tick-20300101T030000Z".
     Partition member   The number is the secret plus 5 * 10**19, and the suffix is "r".
     Handed-over lease  Until another process adopts the lease, its fencing token has a leading zero.
     Adopted lease      The number has 20 digits: the last 10 digits of the fencing token in the
@@ -48,9 +49,9 @@ Access = Literal["reading", "writing", "permit"]
 READ_SUFFIX: Final = "r"
 WRITE_SUFFIX: Final = "w"
 _ACCESS_BY_SUFFIX: Final[dict[str, Access]] = {"r": "reading", "w": "writing", "s": "permit"}
-# Clients that join a `LockClient.partition` group add this offset to the random number in their
-# owner token, which distinguishes them from ordinary readers. The offset is larger than any 64-bit
-# number, but small enough that the sum still fits in 20 digits.
+# Each member of a `LockClient.partition` group holds a read lock. To distinguish itself from other
+# readers, a member adds this offset to the 64-bit random number in its owner token. The sum is
+# larger than any 64-bit number, but still fits in 20 digits.
 _MEMBER_NUMBER_OFFSET: Final = 5 * 10**19
 
 
@@ -111,9 +112,10 @@ def format_semaphore_suffix(permits: int) -> str:
 
 
 def to_partition_token_number(number: int) -> int:
-    """Add an offset to the secret `number` in an owner token.
+    """Return the number to use in the owner token of a `LockClient.partition` group member.
 
-    The offset marks the token's holder as a member of a `LockClient.partition` group.
+    Every owner token contains a random `number`. Members add a fixed offset to it, so that they can
+    be distinguished from other holders of the same lock.
     """
     return _MEMBER_NUMBER_OFFSET + number
 
@@ -173,7 +175,7 @@ def parse_permits(owner_token: str) -> float:
 
 
 def format_lock_value(owner_token: str, fencing_token: int) -> str:
-    """Return the value that is stored for a lease."""
+    """Return the value of a held lock, in the form `<owner token>/<fencing token>`."""
     return f"{owner_token}/{fencing_token}"
 
 
@@ -220,9 +222,9 @@ def make_default_label(hostname: str, pid: int) -> str:
 class HandOverTicket(NamedTuple):
     """The name and stored value of a lock that was handed over but not yet adopted.
 
-    Anyone who knows the value can adopt the lock, so the value must be secret. It therefore has a
-    new owner token instead of the holder's, which other clients may have seen. The fencing token in
-    the value has a leading zero, which distinguishes a ticket from a lease.
+    Anyone who knows the value can adopt the lock, so the value must be secret. Other clients may
+    have seen the holder's owner token, so the value contains a newly generated one. The fencing
+    token in the value is written with a leading zero, to distinguish a ticket from a lease.
     """
 
     name: str
@@ -264,13 +266,13 @@ class HandOverTicket(NamedTuple):
     def make_adopter_token(self, holder: str, number: int) -> str:
         """Return an owner token for the client that adopts this ticket.
 
-        The owner token includes the last 10 digits of the ticket's fencing token, so that
-        `is_adopted_by` can later detect that the ticket was used.
+        The owner token includes the last 10 digits of the ticket's fencing token. `is_adopted_by`
+        looks for these digits to check whether the lock's current holder adopted this ticket.
         """
         return f"{holder}:{self._fencing_token_digits}{number % 10**10:010}"
 
     def is_adopted_by(self, current_value: str) -> bool:
-        """Return whether the lock's `current_value` shows that its holder adopted this ticket."""
+        """Given the lock's current value, return whether the lock's holder adopted this ticket."""
         number = parse_owner_token(current_value).rpartition(":")[2]
         return number.startswith(self._fencing_token_digits)
 
@@ -280,9 +282,9 @@ class HandOverTicket(NamedTuple):
 
 
 def is_ticket(value: str) -> bool:
-    """Return whether `value` is a hand-over ticket, which a lock stores until it is adopted."""
+    """Return whether `value` is a hand-over ticket (a lock's value until `adopt()` is called)."""
     owner_token, _, fencing_token = value.rpartition("/")
-    # An owner token normally ends in a secret number, but a lock in cooldown has one that ends in
-    # ":0". Anyone could guess that token and forge a ticket from it, so reject it.
+    # An owner token normally ends in a secret number. While a lock is in cooldown, its owner token
+    # ends in ":0" instead, so anyone could guess the token and forge a ticket. Reject such tickets.
     is_secret = parse_lock_value(value) is not None and not owner_token.endswith(":0")
     return is_secret and fencing_token.startswith("0") and fencing_token != "0"

@@ -158,13 +158,14 @@ class Watchdog:
                 self.watch(controller)
 
         remaining = min(controller.remaining for controller in batch)
-        # Use a timer to detect expired leases, because the request can take longer than its
-        # timeout. That happens, for example, while the backend waits for Redis Sentinel.
+        # The extend request can outlast its timeout, for example while the backend waits for Redis
+        # Sentinel. A lease could then expire unnoticed, so set a timer for the earliest expiry.
         deadline_timer = self._loop.call_later(remaining, watch_deadlines, context=Context())
         # Limit the request to half of the remaining time, to leave time for a retry.
         child = self._create_task(self._extend(batch, remaining / 2), "aiodlock watchdog batch")
-        # Reschedule any leases that got no result. Use a callback, because a `finally` block in the
-        # child task would not run if the task were cancelled before it started.
+        # The task may end before every lease in the batch has a result, so reschedule the remaining
+        # leases when it ends. Use a callback, because a `finally` block in the task would not run
+        # if the task were cancelled before it started.
         child.add_done_callback(reschedule_unanswered)
         return child
 
@@ -212,8 +213,8 @@ class Watchdog:
     def _wake(self) -> None:
         """If an extension is due, wake the watchdog task, starting it if necessary."""
         self._wakeup_tick = math.inf
-        # Leases may have expired while the event loop was blocked. Mark them as lost now. The
-        # watchdog task could not do so until the next iteration of the event loop.
+        # Leases may have expired while the event loop was blocked. Mark them as lost here instead
+        # of in the watchdog task, which will not run until the next iteration of the event loop.
         if not self._expire_overdue_and_list_due():
             self._set_wakeup_timer()
         elif self._task is None or self._task.done() or self._task.cancelling():

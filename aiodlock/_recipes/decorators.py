@@ -63,7 +63,8 @@ class NameTemplate:
         """Return the lock name for a call with these arguments.
 
         Raises:
-            TypeError: A field's value would be formatted differently in each process.
+            TypeError: The name would differ between processes, for example because a template field
+                refers to a set, whose order varies.
         """
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
@@ -77,7 +78,8 @@ class NameTemplate:
                 name += self._sanitize_field(index, value, text)
         # Every process must build the same name. That fails if a field's text includes a memory
         # address, as in "<Order object at 0x7f3a5c2e1d90>", or if the field is a set, whose order
-        # varies between processes. A "{" in the name may come from a set, as in "{'a', 'b'}".
+        # varies between processes. A set is formatted as "{'a', 'b'}", so also check the fields if
+        # the name contains "{".
         if has_memory_address(name) or "{" in name:
             self._reject_process_dependent_fields(name, bound.arguments)
         return name
@@ -90,7 +92,8 @@ class NameTemplate:
         """Raise TypeError for the first field whose text would differ between processes.
 
         A field is rejected if its value is a set, or an object whose text includes a memory
-        address. A string that contains an address is rejected later, when the lock is created.
+        address. Strings are not checked here, because `validate_stable_name` later rejects any lock
+        name that contains an address.
         """
         formatter = string.Formatter()
         for _, field, _, _ in formatter.parse(self._text):
@@ -211,10 +214,13 @@ class NameFunction:
         """Return the lock name for a call with these arguments.
 
         Raises:
-            TypeError, ValueError: The name would differ between processes (for example, it contains
-                a set), or would make unrelated calls share a result (for example, it is empty).
+            TypeError: The name is not a string, or it contains a formatted set, whose order differs
+                between processes.
+            TypeError, ValueError: `shares_results` is true, and unrelated calls could produce the
+                same name by accident (for example, an empty name).
         """
-        # Normalize the arguments, so that f(1), f(x=1) and a default of 1 all give the same name.
+        # Normalize the arguments, so that equivalent calls get the same name. For example, with
+        # `def f(x=1)`, the calls f(), f(1) and f(x=1) are equivalent.
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         name = self._build_name(*bound.args, **bound.kwargs)
@@ -251,7 +257,8 @@ class NameFunction:
         """Check that the name function can be called with the decorated function's arguments."""
         parameters = self._signature.parameters.values()
         if any(p.kind in (p.VAR_POSITIONAL, p.VAR_KEYWORD) for p in parameters):
-            # A function with *args or **kwargs has no fixed parameter list to compare against.
+            # The decorated function takes *args or **kwargs, so we cannot know in advance which
+            # arguments the name function will receive.
             return
         try:
             name_signature = get_signature(self._build_name)

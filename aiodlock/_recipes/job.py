@@ -86,7 +86,7 @@ class JobRunner:
         self._has_succeeded = False  # Whether `work` succeeded in the current run.
 
     async def run(self) -> None:
-        """Run the job until it is cancelled or, if it has no schedule, until `work` succeeds."""
+        """Run the job until cancelled. A job without a schedule also ends once `work` succeeds."""
         name = self._lock.name
         backoff = AccessDeniedBackoff(name)
         try:
@@ -115,8 +115,9 @@ class JobRunner:
         """Acquire the lock and run `work` once.
 
         After a run, the lock is released with a cooldown, which keeps it unavailable until the next
-        run is due. If that release fails, the cooldown may not be stored, and the next call can get
-        the lock too early. That call skips `work` and only sets the cooldown again.
+        run is due. If the release fails, the server may not have stored the cooldown, so this
+        method may acquire the lock again before the next run is due. In that case, it skips `work`
+        and only sets the cooldown again.
         """
         self._has_succeeded = False
         async with self._lock as lease:
@@ -151,9 +152,8 @@ class JobRunner:
         if refused.ttl_left is None or not tokens.is_cooldown(refused.value):
             return
         if clock.now() + refused.ttl_left + _TTL_ROUNDING_S >= self._pending_cooldown_until:
-            # The lock is already in a cooldown that lasts at least as long as the one this instance
-            # requested, so the request does not need to be repeated. That cooldown was set by
-            # another instance, or by a retry of this instance's release.
+            # The cooldown on the server ends no earlier than the one that this instance last
+            # requested, so there is no need to repeat that request.
             self._pending_cooldown_until = -math.inf
         is_too_long = refused.ttl_left > self._retry.maximum + COOLDOWN_TOLERANCE_S
         if self._every is None and is_too_long and not self._has_warned:
@@ -175,9 +175,9 @@ class JobRunner:
     async def _run_and_reschedule(self, lease: Lease) -> None:
         """Run `work` and schedule the next run. Never return while `work` is still running.
 
-        If the caller cancels this method before `work` finishes, the next run is not delayed, so
-        another instance can start it immediately. If the lease is lost, the job backs off as if the
-        run had failed.
+        If the caller cancels this method before `work` finishes, the usual wait between runs is
+        skipped, so another instance can run the job immediately. If the lease is lost, the job
+        backs off as if the run had failed.
         """
         started_at, cancelled = clock.now(), None
         work_task = asyncio.create_task(self._call_work(lease), name=f"aiodlock job {lease.name!r}")
@@ -291,12 +291,13 @@ def adapt_to_take_lease(
 ) -> Callable[..., Coroutine[Any, Any, object]]:
     """Wrap a user's async function so that callers can always pass it a lease.
 
-    The wrapper takes `leading_count` arguments followed by the lease. It passes the lease on only
-    if `function` asks for it, by having `*args`, a required parameter in that position, or a
-    parameter named `lease`. For example, `async def clean_up(days=30)` is called without a lease.
+    The wrapper takes `leading_count` arguments followed by the lease. It always passes the leading
+    arguments to `function`. It also passes the lease if `function` has `*args`, a parameter named
+    `lease`, or a required positional parameter right after the leading ones. For example,
+    `async def clean_up(days=30)` is called without a lease.
 
     Raises:
-        TypeError: `function` is not async, or cannot be called either with or without the lease.
+        TypeError: `function` is not async, or its signature does not accept these arguments.
     """
     style = _find_lease_style(function, leading_count) if callable(function) else None
     count = leading_count + (style == "positional")
@@ -314,7 +315,8 @@ def _find_lease_style(
 ) -> Literal["positional", "keyword"] | None:
     """Return whether to pass the lease to `function` by position, by keyword or not at all (None).
 
-    `position` is the number of arguments that come before the lease.
+    The lease is passed only if `function` has a parameter for it. `position` is the number of
+    positional arguments that come before the lease.
     """
     try:
         parameters = get_signature(function).parameters.values()

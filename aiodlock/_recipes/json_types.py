@@ -38,8 +38,8 @@ def _find_non_json_types(
 ) -> Iterator[str]:
     """Yield the name of each class in the type hint that cannot be restored from JSON.
 
-    The classes in `supported` can be restored. Their base classes are accepted too. For example, a
-    restored `list` satisfies the hint `Sequence`.
+    `supported` lists the classes that can be restored. The hint may also use one of their base
+    classes. For example, `Sequence` is allowed, because a restored `list` is a `Sequence`.
     """
     if hint is Any or hint is inspect.Signature.empty or (hint, supported) in seen:
         return
@@ -60,7 +60,7 @@ def _find_non_json_types(
 
 
 def _get_inner_types(hint: Any, namespace: dict[str, Any]) -> list[Any] | None:
-    """Return the types inside a hint such as a union or an alias, or None for a plain class."""
+    """Return the types that `hint` wraps (such as a union's members), or None for a plain class."""
     origin, parts = get_origin(hint) or hint, list(get_args(hint))
     if isinstance(hint, str | ForwardRef):
         parts = [eval(hint if isinstance(hint, str) else hint.__forward_arg__, namespace)]

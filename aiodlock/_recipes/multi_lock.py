@@ -17,9 +17,9 @@ from .._core.lock import Lock, pop_entry_for_exiting_block
 from .._core.scope import LeaseScope, start_releases
 from .._core.tasks import can_await_during_exit
 
-# If `wait_timeout` runs out before all locks are acquired, the remaining locks are still tried once
-# each, using this minimal timeout. If any lock is still untried `LAST_ATTEMPT_TIMEOUT_S` seconds
-# after the deadline, `LockTimeout` is raised.
+# When `wait_timeout` runs out, the remaining locks may be free, so each is still tried once with
+# this short timeout. These attempts must start within `LAST_ATTEMPT_TIMEOUT_S` seconds after the
+# deadline. Otherwise, `LockTimeout` is raised.
 _MIN_WAIT_TIMEOUT_S: Final = 0.001
 
 
@@ -84,8 +84,8 @@ class MultiLock:
                 scope, [get_controller(lease) for lease in leases.values()], error
             )
             raise
-        # All locks are now acquired, so apply the `on_lost` option. Until this point, losing a
-        # lease must cancel the wait for the next lock, regardless of that option.
+        # While the locks are being acquired, losing one must always cancel the wait for the rest.
+        # Now that all of them are held, the `on_lost` option decides what a loss does.
         for lease in leases.values():
             get_controller(lease).cancel_on_loss = self._cancel_on_loss
         self._entries.append((scope, multi_lease))

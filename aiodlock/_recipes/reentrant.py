@@ -39,8 +39,8 @@ class ReentrantLease(Lease):
     def can_reenter(self) -> bool:
         """Whether a nested acquisition by the current task should reuse this lease.
 
-        If the lease is lost while the task is still inside its `async with` block, this remains
-        true. The nested acquisition then raises `LeaseLostError` instead of getting a new lease.
+        While the task is inside its `async with` block, the result is True even if the lease has
+        been lost. A nested acquisition then raises `LeaseLostError` instead of getting a new lease.
         """
         is_owner = self._owner() is get_current_owner()
         return is_owner and bool(self._entries) and (bool(self._scopes) or self.is_held)
@@ -49,8 +49,8 @@ class ReentrantLease(Lease):
         """Record that the task has acquired the lock one more time.
 
         Raises:
-            LeaseLostError: The lease is lost. Acquiring a new lease instead would hide the loss
-                from the enclosing `async with` blocks.
+            LeaseLostError: The lease has been lost. This method does not acquire a new lease,
+                because that would hide the loss from the enclosing `async with` blocks.
         """
         self.check()
         self._entries.append(None)

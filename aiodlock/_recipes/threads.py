@@ -1,4 +1,4 @@
-"""Run blocking code in a thread, and keep the caller's lock even if the caller is cancelled."""
+"""Run a blocking function in a thread, and delay the caller's cancellation until it ends."""
 
 from __future__ import annotations
 

@@ -35,7 +35,8 @@ _DOCTOR_HINT: Final = "run `aiodlock doctor` for details"
 HOLDERS_ENV_VAR: Final = "AIODLOCK_HOLDERS"
 """The environment variable that lists the holder IDs of all parent `aiodlock run` processes.
 
-The IDs are separated by spaces.
+Calls to `aiodlock run` can be nested. Each call appends its own holder ID to this space-separated
+list before it starts its command.
 """
 # A URL may contain commas, so a comma counts as a separator only if a URL scheme follows it.
 _URL_SEPARATOR: Final = re.compile(r"[\s,]+(?=[\w+]+://)|\s+")
@@ -198,8 +199,9 @@ def get_backend(locks: LockClient) -> Backend:
 def check_not_held_by_parent_run(name: str, holders: Iterable[str | None]) -> None:
     """Raise an error if this process was started by an `aiodlock run` that holds the lock.
 
-    The check compares holder IDs instead of lock names, because the parent process may hold a lock
-    of the same name on another server or under another prefix.
+    `aiodlock run` passes its holder ID to its child processes in an environment variable. This
+    function looks for that ID among the lock's current `holders`. Comparing lock names would not be
+    enough, because the same name on another server or under another prefix is a different lock.
 
     Raises:
         CommandError: A parent `aiodlock run` process holds the lock, so waiting would deadlock.
@@ -230,8 +232,9 @@ def _validate_url(url: str, *, may_be_password: bool) -> None:
     try:
         get_server_address(url)
     except ValueError as error:
-        # AIODLOCK_URL is split at commas and whitespace. If a password contains either, the
-        # apparent scheme of the next URL may be part of that password. Leave it out of the message.
+        # AIODLOCK_URL is split into URLs at commas and whitespace. If a password contains either,
+        # the rest of the password is parsed as another URL. The original error quotes that URL's
+        # scheme, which could reveal part of the password, so raise a different error.
         if may_be_password and f"scheme {url.partition('://')[0]!r}" in str(error):
             raise ValueError(
                 "The value was split into several URLs at commas and whitespace, and one of them "

@@ -119,7 +119,8 @@ def _find_param_types(function: Callable[..., Any], name: str) -> Iterator[Any]:
 def _resolve_annotation(hint: Any, function: Callable[..., Any]) -> Any:
     """Return the type that an annotation refers to.
 
-    Like FastAPI, tolerate annotations that use names imported only under `TYPE_CHECKING`.
+    A string annotation cannot be evaluated if it uses a name that is imported only under
+    `TYPE_CHECKING`. FastAPI allows such annotations, so return the string unchanged in that case.
     """
     if isinstance(hint, str):
         with contextlib.suppress(NameError):

@@ -32,8 +32,8 @@ class RedisFence:
     lock `invoice:42`, the key is `aiodlock-fence:{invoice:42}`. On Redis Cluster, the protected
     keys must have the same hash tag as the fence, as in `{invoice:42}:paid`.
 
-    The fence's key has no TTL, because a former holder could claim the fence again once the key had
-    expired. Delete the key when you delete the data.
+    The fence's key has no TTL. If it expired, the newest token would be forgotten, and a former
+    holder's old token would be accepted again. Delete the key when you delete the data.
 
     Args:
         redis: A `redis.asyncio.Redis` or `RedisCluster`, which you are responsible for closing. It

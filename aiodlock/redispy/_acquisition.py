@@ -47,7 +47,8 @@ class RedisPyAcquisition:
     """Tracks one call to `Lock.acquire` until it succeeds or is rolled back.
 
     Usually one request is enough to acquire the lock. The request stores a unique, generated token
-    in the lock's key. If a retry finds that token there, an earlier attempt acquired the lock.
+    in the lock's key. If the reply is lost and the request is retried, finding that token in the
+    key proves that the original request acquired the lock.
 
     A single request is unsafe in two cases:
 
@@ -84,8 +85,8 @@ class RedisPyAcquisition:
     async def attempt(self, *, response_deadline: float = math.inf) -> float | None:
         """Make one attempt to acquire the lock.
 
-        If the call is cancelled, the attempt is rolled back. The cancellation waits at most 1 s for
-        the rollback. If the rollback takes longer, it continues in the background.
+        If the call is cancelled, this method rolls back the attempt before it raises
+        `CancelledError`. It waits at most 1 s, after which the rollback finishes in the background.
 
         Args:
             response_deadline: The time on the event loop's clock by which the server must respond.
@@ -171,8 +172,8 @@ class RedisPyAcquisition:
             self._client, _SETTLE_SCRIPT, self._key, self._claim_token, self.token, ttl_ms
         )
         # A reply of 2 means that the key already contained `self.token`. Either this request was
-        # sent twice, or another client acquired the lock with the same token. No other client can
-        # acquire the lock before `claim_deadline`, so until then a reply of 2 counts as success.
+        # sent twice, or our claim expired and another client acquired the lock with the same token.
+        # The claim cannot expire before `claim_deadline`, so until then a reply of 2 means success.
         if reply.value == 1 or (reply.value == 2 and clock.now() < claim_deadline):
             return None
         return 0.0
@@ -188,9 +189,10 @@ class RedisPyAcquisition:
         if has_response and request.result() is not None:
             return  # Another client holds the lock.
         await run_script(self._client, _RELEASE_SCRIPT, self._key, self._claim_token)
-        # The second request may already have replaced the temporary claim with the user's token, so
-        # release that token too. This is safe only until the claim's TTL has passed. After that,
-        # another client may hold the lock with the same token.
+        # With a custom token, acquiring takes two requests: the first stores a temporary token, and
+        # the second replaces it with the custom one. Either token may be in the key now, so release
+        # the custom one too. Skip this once the temporary token's TTL has passed, because another
+        # client may have acquired the lock with the same custom token by then.
         if self._has_custom_token and clock.now() < self._claim_deadline:
             await run_script(self._client, _RELEASE_SCRIPT, self._key, self.token)
 

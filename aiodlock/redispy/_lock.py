@@ -111,8 +111,8 @@ class Lock(RedisPyLock):
     ) -> None:
         """Release the lock.
 
-        If the block was cancelled and the release raises `LockError`, the cancellation propagates
-        instead of that error.
+        If the `async with` block was cancelled, the caller sees `CancelledError` even if the
+        release fails with `LockError`.
         """
         try:
             await self.release()
@@ -167,7 +167,8 @@ class Lock(RedisPyLock):
     async def do_acquire(self, token: str | bytes) -> bool:
         """Make one attempt to acquire the lock with `token`, without changing `local.token`.
 
-        Makes at most two script calls. Errors and cancellation are the same as for `acquire`.
+        Runs at most two Lua scripts on the server. This method raises the same errors as `acquire`,
+        and behaves the same way when it is cancelled.
         """
         return await self._create_acquisition(token).attempt() is None
 

@@ -21,11 +21,12 @@ from .._core.backend import TransientError
 from .._core.backpressure import Lane, Limiter, LocalWaiter
 from ._scripts import RedisClient, RedisKey
 
-# This is about a third of the default connection pool size in redis-py 8. The other connections
-# remain available for releasing locks and for the application's own commands.
+# Acquire requests may use about a third of redis-py 8's default connection pool. The rest of the
+# pool remains available for releasing locks and for the application's own commands.
 _MAX_CONCURRENT_ATTEMPTS: Final = 32
-# If a task's timeout expires while the task is queued to send a request, it keeps waiting as long
-# as the server is responding to other tasks. It checks for such responses at this interval.
+# A task's timeout may expire while the task is still waiting for its turn to send a request. The
+# task then keeps waiting as long as the server is responding to other tasks. This is how often it
+# checks that the server is still responding.
 _PROGRESS_CHECK_INTERVAL_S: Final = 1.0
 
 # There is one limiter for each combination of event loop, client and cluster node. A limiter is

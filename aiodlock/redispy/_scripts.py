@@ -1,4 +1,4 @@
-"""Runs Lua scripts through the user's redis-py client, and reports whether they were resent."""
+"""Runs Lua scripts on the user's redis-py client, and reports whether each call was retried."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ async def run_script(
 
 
 async def _ignore_failed_attempt(_: Exception) -> None:
-    """Ignore a failed attempt. No cleanup is needed, because redis-py closes the connection."""
+    """Do nothing. redis-py's `call_with_retry` requires a callback for failed attempts."""
 
 
 class _ScriptRequest:

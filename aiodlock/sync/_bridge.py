@@ -59,9 +59,10 @@ class _Block(Generic[_T]):
 
 
 class BlockingContextManager(Generic[_T]):
-    """A context manager that enters an async context manager for each `with` block.
+    """A synchronous wrapper that lets a `with` statement use an async context manager.
 
-    Any number of threads can share an instance. Subclasses implement `_open_block`.
+    Each `with` block calls `_open_block`, which subclasses implement to enter the async context
+    manager. Any number of threads can share an instance.
     """
 
     def __init__(self, name: object) -> None:
@@ -84,16 +85,17 @@ class BlockingContextManager(Generic[_T]):
     ) -> None:
         # A signal handler can raise an exception such as `KeyboardInterrupt` at any point. Do all
         # the work inside the `try` block, including creating `call`, so that the `except` clause
-        # can still release the lock. Only the moment before the `try` block is unprotected.
+        # can still release the lock. The release is skipped only if the exception is raised before
+        # the `try` block starts.
         call = None
         try:
             call = Call(lambda: self._exit(error))
             if background_loop.can_wait():
                 call.result()
             elif not sys.is_finalizing():
-                # The garbage collector is closing a generator that was suspended in this block, and
-                # is doing so on the background thread. Waiting there would deadlock, so only start
-                # the release.
+                # `__exit__` can run on the background thread if the garbage collector closes a
+                # generator that was suspended inside the `with` block. That thread also performs
+                # the release, so waiting would deadlock. Start the release without waiting for it.
                 call.start()
         except BaseException:
             (call or Call(lambda: self._exit(error))).finish()

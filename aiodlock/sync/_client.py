@@ -62,7 +62,7 @@ class UrlOptions(ClientOptions, total=False):
 
 
 class LockOptions(BaseLockOptions, total=False):
-    """The options of `LockClient.lock`. They match the async client's, except for `on_lost`."""
+    """The options of `LockClient.lock`. Unlike in the async client, there is no `on_lost`."""
 
     reentrant: bool
     hold_at_least: float | timedelta | None
@@ -83,8 +83,9 @@ class LockClient:
     Create one client at module level, usually with `from_url`. The client does not start its
     background thread or connect until its first use. Clients, locks and leases are thread-safe.
 
-    After a fork, the child process opens its own connections. The parent keeps its leases, and the
-    child's copies of them are lost with the reason `CLOSED`.
+    After a fork, the child process opens its own connections. Only the parent keeps the leases that
+    were held at the time of the fork. In the child, they are marked as lost with the reason
+    `CLOSED`.
 
     Leaving a `with client` block closes the client, and entering another one reopens it. Closing is
     optional. When the process exits, the leases of the main thread and of finished threads are
@@ -311,7 +312,8 @@ class LockClient:
     def _attach(self, async_client: aiodlock.LockClient) -> None:
         self._async_client = async_client
         # If the application passed in a Redis client, that client will open its connections on the
-        # background event loop. The application cannot close them there, so make `close` do it.
+        # background event loop. The application cannot run code on that loop to close them, so make
+        # our `close` method close them.
         get_factory(async_client).take_ownership()
         self._lease_factory = LeaseFactory()
         _async_clients.add(async_client)
@@ -336,9 +338,9 @@ def _close_discarded_client(async_client: aiodlock.LockClient) -> None:
     Otherwise, the background loop would keep the connections open forever.
     """
     if (runtime := get_runtime(async_client)) is not None:
-        # A garbage-collected lease must expire rather than be released, but closing the client
-        # releases every lease that it still tracks. The client may still track leases that were
-        # collected together with it, so wait until their finalizers have removed them.
+        # Leases may have been garbage-collected along with the blocking client. They must be left
+        # to expire, but closing the async client now would release them. Wait until their
+        # finalizers have removed them from the async client, and then close it.
         close = background_loop.Call(async_client.aclose)
         runtime.loop.call_soon_threadsafe(runtime.call_when_idle, close.start)
 

@@ -27,8 +27,8 @@ from . import _bridge
 class LeaseFactory:
     """Wraps the async leases of one client in blocking `Lease` objects.
 
-    The client and all of its locks and leases refer to the factory. Once the factory has been
-    garbage-collected, none of them is in use anymore, so a finalizer on the factory closes the
+    The client, its locks and its leases each hold a reference to this factory, so the factory is
+    garbage-collected only when none of them is in use. A finalizer on the factory then closes the
     client's connections.
     """
 
@@ -142,8 +142,8 @@ class Lease(_bridge.BlockingContextManager["Lease"]):
             min_left: The required remaining time in seconds, at least 0.
 
         Raises:
-            LeaseLostError: The lease was lost. If the reason is `TOO_LITTLE_TIME`, it is still
-                held but less than `min_left` seconds remain.
+            LeaseLostError: The lease was lost, or fewer than `min_left` seconds remain. In the
+                second case, the lease is still held and the error's reason is `TOO_LITTLE_TIME`.
             RuntimeError: The lease was released.
             TypeError, ValueError: `min_left` is invalid.
         """
@@ -188,8 +188,9 @@ class Lease(_bridge.BlockingContextManager["Lease"]):
         """Prevent the next holder from acquiring the lock until a transaction has ended.
 
         Requires the PostgreSQL backend. Call this method at the start of each transaction. It runs
-        one statement on `connection`, in the calling thread. If the call is interrupted, roll back
-        the transaction.
+        one statement on `connection`, in the calling thread. If the isolation level is REPEATABLE
+        READ or SERIALIZABLE, it also makes one request on the `LockClient`'s own connection. If the
+        call is interrupted, roll back the transaction.
 
         Args:
             connection: A connection to the database that stores the locks: `django.db.connection`,
@@ -220,8 +221,9 @@ class Lease(_bridge.BlockingContextManager["Lease"]):
     def release(self) -> bool:
         """Release the lock, passing it to the first waiter if there is one.
 
-        It is safe to release a lease more than once. Makes one round trip. If the call is
-        interrupted, the release completes before the exception propagates.
+        Makes one round trip. If an exception such as `KeyboardInterrupt` interrupts the call, the
+        release completes before the exception propagates. It is safe to release a lease more than
+        once.
 
         Returns:
             True if the server confirmed that this call released the lock. False if the lease was
@@ -240,8 +242,9 @@ class Lease(_bridge.BlockingContextManager["Lease"]):
         The lock stays held throughout the transfer, but this lease counts as released once the call
         returns. The call makes one round trip.
 
-        If the call is interrupted, the caller never receives the ticket, so the lock is released.
-        However, if the ticket was already issued, the lock expires after `within` seconds instead.
+        If the call is interrupted, for example by Ctrl-C, the caller never receives the ticket. If
+        the exchange was still in progress, the lock is released. If it had already finished, the
+        lock stays held until the ticket expires after `within` seconds.
 
         Args:
             within: Seconds for which the ticket is valid, at least 0.01.
@@ -301,9 +304,9 @@ class Lock(_bridge.BlockingContextManager[Lease]):
     acquisition, and raises the same errors as `acquire`.
 
     If several `with lock` blocks are active on the same object, each block must end in the thread
-    that entered it. If only one is active, it may end in any thread. This matters in a generator,
-    which another thread may resume or close. In a generator, use `with lock.acquire()` or a lock
-    object that is not shared.
+    that entered it. If only one block is active, it may end in any thread. A block inside a
+    generator can end in a different thread if that thread resumes or closes the generator. In a
+    generator, therefore, use `with lock.acquire()` or a lock object that is not shared.
     """
 
     def __init__(self, async_lock: aiodlock.Lock, lease_factory: LeaseFactory) -> None:

@@ -189,9 +189,9 @@ async def _revoke_leases(
 ) -> None:
     """Mark leases as lost and remove them from the backend, without cancelling their holders.
 
-    `acquire_loops` are the client's pending acquisitions. Any acquisition that is waiting for one
-    of the affected locks is removed from the wait queue first. Otherwise, the release could hand
-    the lock straight back to the same client.
+    If the same client is also waiting for one of these locks, releasing the lock could hand it
+    straight back to that client. To prevent this, pass the client's pending acquisitions as
+    `acquire_loops`. Those that are waiting for these locks are removed from the wait queues first.
     """
     lock_names = {controller.name for controller in controllers}
     acquisitions = [

@@ -113,8 +113,8 @@ class LockServer:
     async def __aenter__(self) -> Self:
         try:
             for port in _iter_candidate_ports(self._server_args):
-                # On Linux, `_spawn` uses PR_SET_PDEATHSIG, which kills the server when the thread
-                # that started it exits. Do not call it in a worker thread, which may exit early.
+                # Do not call `_spawn` in a worker thread. On Linux, it sets PR_SET_PDEATHSIG, so
+                # the server would be killed as soon as that thread exited.
                 self._spawn(port)
                 if await asyncio.to_thread(self._wait_ready):
                     return self

@@ -6,8 +6,8 @@ cannot prevent a holder from extending its lease.
 
 Listing a lock's queue is expensive, because etcd reads every key in the queue. If several of this
 client's tasks wait for the same lock, only the first one lists the queue. While that task is far
-from the front of the queue, it skips the listing on most polls. A poll without a listing just keeps
-the waiter's key alive and returns the result of the most recent listing.
+from the front, it lists the queue only occasionally. On its other polls, it just keeps its own key
+alive and reuses the previous result.
 """
 
 from __future__ import annotations
@@ -49,15 +49,16 @@ from .wakeups import DeletionWatcher
 
 _T = TypeVar("_T")
 
-# The maximum number of concurrent requests in each category. Acquire requests are also subject to
-# a lower limit, set by the backend's `acquire_limits`. They reach the limit below only if requests
-# keep running after their callers have timed out or been cancelled.
+# The maximum number of concurrent requests in each category. `acquire_limits` normally keeps the
+# number of acquire requests below this maximum. However, it does not count requests that keep
+# running after their callers have timed out or been cancelled.
 _CONCURRENCY_LIMITS: Final = {"acquire": 24, "extend": 4, "release": 64, "other": 4}
-# How often a waiter that is far from the front of the queue rereads the queue. The first interval
-# applies while the client is subscribed to etcd's key deletion events, and the second otherwise.
+# How often a waiter rereads the lock's queue from etcd while it is far from the front.
+# `_UNWATCHED_LIST_INTERVAL_S` is used when the client is not watching etcd for deleted keys.
 _LIST_INTERVAL_S, _UNWATCHED_LIST_INTERVAL_S = 6.0, 1.0
-# If the final attempt to acquire a lock times out, the client reuses etcd's last "lock is held"
-# reply instead of reporting a connection error. The reply must be less than this many seconds old.
+# The final attempt to acquire a lock has a short timeout, so it can time out even if etcd is
+# healthy. If etcd replied "lock is held" less than this many seconds before that attempt, the
+# client reports that the lock is held instead of reporting a connection error.
 _MAX_REFUSAL_AGE_S: Final = 2.0
 # One poll (an attempt to acquire a lock) can take up to this many requests, so its timeout is this
 # number times `request_timeout`. With a shorter timeout, clients of a busy etcd server would keep
@@ -80,8 +81,10 @@ class _LocalWaiters:
     def can_skip_listing(self, contender: EtcdContender, max_age_s: float) -> bool:
         """Return whether the waiter `contender` can poll without reading the queue from etcd.
 
-        It can if it is queued behind another of this client's waiters, or if it was far from the
-        front when it read the queue within the last `max_age_s` seconds.
+        The waiter can skip the read in either of these cases:
+
+        - Another waiter of this client is ahead of it in the queue.
+        - It read the queue less than `max_age_s` seconds ago, and was far from the front.
         """
         if contender.is_far_from_head(max_age_s):
             return True
@@ -165,9 +168,9 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             acquisition.needs_release = acquisition.was_sent = contender.needs_release
             raise
         except TransientError:
-            # The final attempt before the caller stops waiting has a short timeout, which may not
-            # be enough to join the queue. If etcd recently reported that the lock is held, return
-            # that result instead of reporting etcd as unavailable.
+            # The final attempt before the caller stops waiting has a short timeout, so it can time
+            # out even though etcd is healthy. If etcd recently reported that the lock is held,
+            # return that result instead of reporting etcd as unavailable.
             if (
                 local_waiters.last_refusal
                 and timeout <= LAST_ATTEMPT_TIMEOUT_S
@@ -225,8 +228,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         if isinstance(result, Granted):
             return result
         remaining = await self._lease_pool.time_to_live(result.holder.lease_id)
-        # A remaining TTL of zero does not prove that the cooldown has ended, so ignore it. A newly
-        # elected etcd leader reports zero for leases that it has not loaded yet.
+        # A newly elected etcd leader reports a remaining TTL of zero for leases that it has not
+        # loaded yet. Zero therefore does not prove that a cooldown has ended, so skip the check.
         if remaining and result.holder.is_cooldown:
             remaining = self._cooldowns.observe(result.holder.lease_id, remaining)
             if remaining <= 0:
@@ -247,8 +250,9 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         contender = acquisition.get_backend_state()
 
         async def extend() -> float | NotOwned:
-            # Apply the caller's `timeout` too. If a member is unresponsive, waiting for the full
-            # `request_timeout` before failing over could let a short lease expire.
+            # If an etcd member is unresponsive, a short lease could expire while this request waits
+            # for the full `request_timeout`. Limit the request to the caller's `timeout` as well,
+            # so that the client can try another member sooner.
             async with asyncio.timeout(timeout), contender.mutex:
                 return await contender.extend(ttl_ms)
 
@@ -291,9 +295,9 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             return await (retry_request(attempt, timeout) if retry else attempt(timeout))
         except (TransientError, LockError):
             if contender.needs_release:
-                # The caller stops retrying the release when the key is due to expire. However, etcd
-                # may keep the key for longer, for example after a leader election. Schedule a
-                # background task that takes over the retries at that time.
+                # The caller retries a failed release only until the key is due to expire. However,
+                # etcd may keep the key for longer, for example after a leader election. Schedule a
+                # background task to continue the retries once the caller has stopped.
                 expires_at = contender.lease.expires_at if contender.lease else clock.now()
                 self._cleanup.schedule(
                     contender, expires_at, partial(attempt, self._request_timeout)
@@ -306,7 +310,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         contender = self._create_contender(name, token)
 
         async def break_lock() -> ReleaseResult:
-            async with contender.mutex:  # An attempt that timed out may still be running.
+            # On a retry, the attempt that timed out may still be running. Wait for it to finish.
+            async with contender.mutex:
                 return await contender.break_lock()
 
         return await retry_request(partial(self._request, "release", name, break_lock), timeout)
@@ -363,10 +368,11 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
     async def _request(
         self, category: str, name: str, step: Callable[[], Coroutine[Any, Any, _T]], timeout: float
     ) -> _T:
-        """Run `step` as soon as the concurrency limit of `category` allows it.
+        """Send a request to etcd by running `step`, and return its result.
 
-        Waiting for a free slot may take at most half of `timeout`. This leaves time for etcd to
-        respond, even under heavy load.
+        Each `category` of request, such as "acquire", has its own concurrency limit. If the limit
+        has been reached, the request waits for its turn for at most half of `timeout`. This leaves
+        the other half for etcd to respond.
         """
         limiter, deadline = self._limiters[category], clock.now() + timeout
         try:

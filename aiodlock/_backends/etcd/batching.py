@@ -1,6 +1,6 @@
 """Batch key deletions, because thousands of locks may be released at the same moment.
 
-A dedicated task sends the requests, even if their callers have stopped waiting.
+A background task sends the batches, so a key is deleted even if the caller stops waiting.
 """
 
 from __future__ import annotations

@@ -81,10 +81,10 @@ class CooldownExpiryTracker:
     A cooldown's key is normally deleted by the client that started the cooldown, but that client
     may have exited.
 
-    Each time etcd reports the remaining TTL of a cooldown's lease, this class converts it to an
-    end time on the local clock. Clients never renew or reuse such a lease, so the cooldown is over
-    once the earliest of those times has passed. Only the `_MAX_OBSERVED_COOLDOWNS` most recently
-    seen cooldowns are remembered.
+    Each time etcd reports the remaining TTL of a cooldown, this class computes the latest time at
+    which the cooldown can end. A cooldown is never extended, so all of these upper bounds stay
+    valid, and the class keeps the lowest one. Only the `_MAX_OBSERVED_COOLDOWNS` most recently seen
+    cooldowns are remembered.
     """
 
     def __init__(self) -> None:

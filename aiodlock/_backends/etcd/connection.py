@@ -6,11 +6,11 @@ responding or loses contact with the leader. All requests then go to the next me
 This module never retries a request that etcd may already have applied, because only the caller
 knows whether it is safe to apply the request twice.
 
-If no connection is idle, a request normally opens its own. On a slow network, connecting can take
-longer than the request timeout. When a request times out on a new connection, the client therefore
-connects again in a background task, using the longer connect timeout. If this attempt succeeds but
-is slow, later requests also wait for the background task to connect. Requests go back to opening
-their own connections once a background attempt succeeds quickly or fails.
+Normally, a request that finds no idle connection opens a new one. On a slow network, the request
+can time out before that connection is open. The client then tries to connect in a background task,
+using the longer connect timeout. If the task connects, but slowly, the client switches to opening
+all new connections in the background, and requests wait for them. The client switches back as soon
+as a background task connects quickly or fails.
 """
 
 from __future__ import annotations
@@ -176,7 +176,7 @@ class EtcdGateway:
         async with self._send_with_failover("/version") as response:
             version = extract_server_version((await response.read()).decode(errors="replace"))
         self._checked_member = response.member
-        # Check the flag again, because a concurrent request may have logged the warning.
+        # A concurrent call may have logged the warning and cleared `_should_check_version` by now.
         if self._should_check_version and version and has_known_bugs(version):
             self._should_check_version = False
             _log.warning(
@@ -200,8 +200,8 @@ class EtcdGateway:
                 try:
                     self._auth_header = await self._log_in()
                 except NotAllowedError:
-                    # The password from the credentials provider may have expired just after it was
-                    # fetched, so fetch it again and retry once.
+                    # If the password came from a credentials provider, it may have expired just
+                    # after it was fetched. In that case, fetch a new password and retry once.
                     if self.url.credentials is None:
                         raise
                     self._auth_header = await self._log_in()
@@ -317,9 +317,11 @@ class EtcdGateway:
             elif http is self._http and not self._are_connections_slow:
                 self._start_connecting(http, state.member)
         # Switch to the next server, except in two cases:
-        # - The request was a watch that had already started. A watch can end on a healthy server.
-        # - Connections are slow to open, and the request used a new one. Switching would close a
-        #   connection that has only just been opened in the background.
+        # - The request was a watch that had already started. Watches can end even when the server
+        #   is healthy.
+        # - The request had to open a new connection, and connections are known to be slow to open.
+        #   Switching closes all idle connections, so it would waste any connection that the client
+        #   has just opened in the background.
         is_slow = self._are_connections_slow and state.is_connection_new
         if not (state.is_stream and state.may_be_sent) and not is_slow:
             self._fail_over(state.member)
@@ -330,8 +332,8 @@ class EtcdGateway:
         The client opens connections in the background if earlier ones were slow to open, or if the
         user has set a connect timeout. In all other cases, this method returns immediately.
 
-        The wait is limited to the request timeout, so that a slow connection attempt cannot prevent
-        the client from closing. The attempt continues even if the wait times out.
+        The wait is limited to the request timeout. If the wait times out, this method raises
+        `TransientError`, and the connection attempt continues in the background.
 
         Returns:
             The error if the connection attempt failed, otherwise None.
@@ -396,13 +398,13 @@ class EtcdGateway:
         return None
 
     def _fail_over(self, member: ServerAddress) -> None:
-        """Switch from the failed etcd server `member` to the next one, unless already switched."""
+        """Switch to the next etcd server if `member`, which has failed, is the current one."""
         if member != self._members.current:
             return
         self._members.advance_past(member)
-        # Close the idle connections and the watch, because they may be broken too. Requests in
-        # flight are aborted only if there is another server to switch to. With a single server, it
-        # is better to keep waiting for their responses.
+        # Close the idle connections and the watch stream, because they may be broken too. Abort the
+        # requests in flight only if there is another server to send them to. Otherwise, let them
+        # keep waiting, because the server may still respond.
         current = self._members.current
         for http in filter(None, (self._http, self._stream_http)):
             http.abort(
@@ -433,8 +435,8 @@ def _is_auth_token_rejected(response: Json) -> bool:
 def parse_response(body: bytes | bytearray) -> Json:
     """Parse a response body.
 
-    The error format differs between etcd versions. Every error is returned as a dictionary with the
-    keys `code` and `message`.
+    If the body reports an error, return a dictionary with the keys `code` and `message`, regardless
+    of which error format the etcd version uses.
 
     Raises:
         ValueError: The body is neither an etcd response nor an etcd error.

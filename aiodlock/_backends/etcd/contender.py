@@ -84,11 +84,12 @@ class EtcdContender:
         # The etcd lease that the key is attached to. None if there is no key, or if a request to
         # move the key to another lease got no response.
         self.lease: EtcdLease | None = None
-        # If a request to create the key gets no response, etcd may still create the key later. To
-        # prevent that, the request's etcd lease is stored here and revoked before the next attempt
-        # or on release.
+        # The etcd lease of an unanswered request to create the key. etcd may still run that request
+        # later. Revoking the etcd lease ensures that the request leaves no key behind, so it is
+        # revoked before the next attempt, or when this contender is released.
         self._in_doubt_lease: EtcdLease | None = None
-        # The time until which the lock was granted or extended. The key must not expire sooner.
+        # The time at which the lock expires, as of the latest grant or extension. The lock's key in
+        # etcd must exist at least until then.
         self._valid_until = 0.0
         self._move_counter = itertools.count(1)
         self._delete_future: asyncio.Future[bool | None] | None = None
@@ -178,7 +179,8 @@ class EtcdContender:
     def make_grant(self, ttl: float) -> Granted:
         """Build the result of a successful acquisition.
 
-        Its deadline is `ttl` seconds from now, but no later than the expiry of the etcd lease.
+        The lock is valid for `ttl` seconds from now, or until the etcd lease that its key is
+        attached to expires, whichever comes first.
         """
         assert self.lease is not None
         self._valid_until = min(clock.now() + ttl, self.lease.expires_at)
@@ -328,8 +330,9 @@ class EtcdContender:
         """Move the key to a new etcd lease if its lease was granted by a former etcd leader.
 
         A former leader may wrongly revoke such a lease (see `lease_pool.py`). The client detects a
-        leader change from the Raft term (the election number) in etcd's replies. A lock holder must
-        therefore make a linearizable request first, so that the client has seen the current term.
+        new leader from the Raft term (the election number) in etcd's replies, but only the reply to
+        a linearizable request is sure to be up to date. A lock holder must therefore make such a
+        request before calling this method.
 
         If etcd elects another leader during the move, the key is moved again. All of the moves
         together must finish within the request timeout.
@@ -345,9 +348,10 @@ class EtcdContender:
         self, ttl: float, valid_until: float, *, is_cooldown: bool = False
     ) -> bool:
         """Attach the key to another etcd lease. Return False if the key is gone."""
-        # Never reuse an etcd lease for a cooldown. A reused lease may have been renewed, and a
-        # former etcd leader that missed the renewal could report too short a TTL. Waiters use that
-        # TTL to find out when the cooldown ends, so they would end it early.
+        # Waiters find out when a cooldown ends by asking etcd how long its lease has left. If that
+        # lease has been renewed, a former etcd leader that missed the renewal could report too
+        # little time, and waiters would end the cooldown early. A cooldown therefore always gets a
+        # new lease, which has never been renewed.
         lease = await (
             self._lease_pool.grant(ttl)
             if is_cooldown

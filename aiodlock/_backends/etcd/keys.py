@@ -40,7 +40,10 @@ class LockEntry(NamedTuple):
 
     @property
     def owner(self) -> str:
-        """The key's owner token or, during a cooldown, a placeholder that matches no holder."""
+        """The key's owner token.
+
+        During a cooldown, nobody holds the lock, so this is a placeholder token instead.
+        """
         return tokens.make_cooldown_token(self.token) if self.is_cooldown else self.token
 
     @property

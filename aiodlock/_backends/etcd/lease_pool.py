@@ -37,7 +37,8 @@ class EtcdLease:
         id: The lease ID that etcd assigned.
         ttl_s: How long the lease lasts after each renewal, in seconds.
         expires_at: The earliest time at which the lease can expire, on the local clock.
-        epoch: The value of `EtcdGateway.epoch` when the lease was requested.
+        epoch: The value of `EtcdGateway.epoch` when the lease was requested. Used to detect whether
+            etcd has held a leader election since then.
     """
 
     id: str
@@ -54,8 +55,8 @@ class EtcdLeasePool:
     async def acquire(self, ttl: float, valid_until: float) -> EtcdLease:
         """Return an unused etcd lease with the given `ttl` that lasts at least until `valid_until`.
 
-        `ttl` is rounded up with `round_up_ttl()`. `valid_until` must be no further in the future
-        than that rounded TTL.
+        `ttl` is rounded up with `round_up_ttl()`. A lease cannot be renewed for longer than its
+        TTL, so `valid_until` must be at most `round_up_ttl(ttl)` seconds from now.
         """
         ttl_s = round_up_ttl(ttl)
         lease = next((lease for lease in reversed(self._idle) if lease.ttl_s == ttl_s), None)
@@ -72,8 +73,9 @@ class EtcdLeasePool:
     async def grant(self, ttl: float) -> EtcdLease:
         """Create a new etcd lease that lasts at least `ttl` seconds."""
         if not self._gateway.epoch:
-            # The current Raft term is not known yet. Every etcd response includes the term, so any
-            # request will do. Look up an arbitrary lease ID, since that needs no permissions.
+            # The client does not know etcd's Raft term (the election number) yet. Every response
+            # includes the term, so send a request that needs no permissions: look up an arbitrary
+            # lease ID.
             await self.time_to_live("1")
         # The gateway's `epoch` changes whenever etcd elects a leader. Read it before sending the
         # request, so that the lease is treated as outdated if an election happens in the meantime.

@@ -176,10 +176,13 @@ class HttpClient:
 
         The `async with` block is entered when the response headers arrive.
 
-        Connecting may take up to `state.timeout` seconds. The request and its response may then
-        take another `state.timeout` seconds. If another task used the connection last, a firewall
-        may have dropped it since, so this second limit is `reuse_timeout` seconds instead. A
-        streaming request has no time limit once it is connected.
+        Connecting may take up to `state.timeout` seconds. Once connected, the time limit for the
+        request and its response is:
+
+        - None, for a streaming request.
+        - `reuse_timeout` seconds, if another task used the connection last. A firewall may have
+          dropped the idle connection, and this shorter limit detects that sooner.
+        - Another `state.timeout` seconds, in all other cases.
         """
         connector, task, limit = (
             self._connector,
@@ -190,8 +193,8 @@ class HttpClient:
         def on_connect(transport: asyncio.Transport) -> None:
             previous = connector.users.get(transport)
             state.is_connection_new = previous is None
-            # If another task used this connection last, it may have been idle long enough for a
-            # firewall to drop it. Use the shorter `reuse_timeout` to detect that sooner.
+            # A connection left over from another task may have been idle so long that a firewall
+            # has dropped it. Use the shorter `reuse_timeout` to detect a dead connection sooner.
             if previous is not None and previous.task() is not task:
                 state.timeout = reuse_timeout
             connector.users[transport], state.may_be_sent = state, True

@@ -44,7 +44,7 @@ class DeletionWatcher:
         self._task: asyncio.Task[None] | None = None
         self._timeout: asyncio.Timeout | None = None
         # `_needed_until` and `_response_due_at` use the event loop's clock.
-        self._needed_until = 0.0  # The watch stops at this time. Each poll moves the time forward.
+        self._needed_until = 0.0  # The watch stops at this time, unless a waiter polls again.
         # If no message arrives by this time, the watch is considered broken.
         self._response_due_at = math.inf
         # The etcd revision at which the watch started, or infinity if the watch is not running. The
@@ -69,7 +69,7 @@ class DeletionWatcher:
         self._reschedule_timeout()
 
     def register(self, contender: EtcdContender, wake: Callable[[], None]) -> None:
-        """Register a one-time callback that tells `contender` when to recheck the lock's queue."""
+        """Arrange for `wake` to be called once, when `contender` should recheck the queue."""
         while contender.predecessors and self._is_deleted(contender.predecessors[-1]):
             contender.predecessors.pop()
         if contender.predecessors and (
@@ -89,9 +89,10 @@ class DeletionWatcher:
     def expect_deletion_event(self, entry: LockEntry, seen_revision: int) -> None:
         """Check that the watch still works, after a poll found that `entry` was deleted.
 
-        `seen_revision` is an etcd revision at which `entry` still existed. If the watch had started
-        by that revision, it should report the deletion too. If it has not done so yet, and no
-        message arrives within the request timeout, the watch is considered broken.
+        `seen_revision` is an etcd revision at which `entry` still existed. A watch that started at
+        or before that revision should report the deletion. If the watch has not reported it yet,
+        this method starts a timer. The watch is considered broken unless it receives a message
+        within the request timeout.
         """
         if seen_revision >= self._start_revision and not self._is_deleted(entry):
             self._start_response_timeout()

@@ -80,7 +80,7 @@ class PostgresBackend(
     """
 
     max_extend_batch = MAX_BATCH_SIZE
-    # Allow one batch of calls in flight, and one that is ready to be sent next.
+    # Allow enough requests to fill two batches: the one in flight and the one to be sent next.
     acquire_limits = AcquireLimits(requests=2 * MAX_BATCH_SIZE, waiters_per_lock=300)
 
     def __init__(
@@ -119,7 +119,8 @@ class PostgresBackend(
             reply = await self._request(call, timeout)
         except NotAllowedError:
             # The server denied the request and rolled it back, so this attempt did not acquire the
-            # lock. A release is needed only if an earlier attempt needs one.
+            # lock. Restore the previous value of `needs_release`, because an earlier attempt may
+            # have left a lease or queue entry on the server.
             acquisition.needs_release = already_needed_release
             raise
         match reply:
@@ -175,9 +176,9 @@ class PostgresBackend(
             if retry
             else self._request(make_call(), timeout)
         )
-        # Even if `hand_over()` raised an error, the server may have reserved the lock for another
-        # process, so release that reservation too. Do this after releasing the lease. Until then, a
-        # delayed hand-over request could still create the reservation.
+        # If an earlier `hand_over()` request got no reply, the server may have reserved the lock
+        # for another process. Release that reservation too. The lease must be released first,
+        # because a delayed request can still create the reservation while the lease exists.
         if acquisition.handed_over is not None:
             await self.release(
                 acquisition.handed_over, timeout=timeout, cooldown_until=cooldown_until, retry=retry
@@ -231,8 +232,8 @@ class PostgresBackend(
         timeout: float,
     ) -> NotOwned | None:
         acquisition, state = lease.acquisition, lease.acquisition.get_backend_state()
-        # This request ends the lease, just as a release does. If its response is lost, a later
-        # `release()` finds that the lease is gone, and could wrongly report it as lost. To prevent
+        # This request ends the lease, just as a release does. If no response arrives, a later
+        # `release()` may find the lease gone and wrongly conclude that it was lost. To prevent
         # that, count this request as a release attempt until its response arrives.
         state.release_count += 1
         reply = await self._request_with_retry(
@@ -338,10 +339,11 @@ class PostgresBackend(
 
     @property
     def is_subscribed(self) -> bool:
-        # Behind a connection pooler, there are no notifications, so every waiter polls frequently.
-        # If there are more waiters than fit in one batch, their polls delay the waiter whose turn
-        # is next. In that case, return True even though there is no subscription, so that the
-        # waiters poll less often. `HeadWaiterPoller` keeps the first waiter polling frequently.
+        # Waiters poll frequently while this property is False. Behind a connection pooler, it would
+        # always be False, because notifications are unavailable. With more waiters than fit in one
+        # batch of requests, all that polling would delay the waiter whose turn is next. Return True
+        # in that case, so that the waiters poll less often. This client's first waiter for each
+        # lock still polls frequently, because `HeadWaiterPoller` wakes it.
         return self._batcher.is_subscribed or (
             self._batcher.is_pooled and len(self._waiters) > MAX_BATCH_SIZE
         )

@@ -73,7 +73,7 @@ class NotificationHandler(Protocol):
 class RequestBatcher:
     """Sends procedure calls in batches.
 
-    The number of queued calls is bounded, because each task or lease queues only one at a time.
+    The queues need no size limit, because each task or lease queues only one call at a time.
     """
 
     is_pooled = False
@@ -269,9 +269,9 @@ class RequestBatcher:
         statement = _STATEMENT.format(schema=self._database.schema, timeout_ms=timeout_ms)
         # While a PostgreSQL process waits for a standby to confirm a commit, it does not notice
         # that its client has disconnected. Each timed-out request could thus leave a process
-        # running. On a direct connection, set `statement_timeout` to prevent that. A connection
-        # pooler shares sessions, so the setting would also affect other applications. With a
-        # pooler, cancel any earlier calls that have timed out instead.
+        # running. On a direct connection, set `statement_timeout` to prevent that. Behind a
+        # connection pooler, that setting would also affect other applications that share the
+        # session. In that case, find the timed-out requests that are still running and cancel them.
         if is_pooled:
             with suppress(asyncpg.InsufficientPrivilegeError):
                 await connection.execute(_CANCEL_ABANDONED, statement, timeout_ms)

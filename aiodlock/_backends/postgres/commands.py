@@ -135,8 +135,8 @@ class AcquireCall(OwnerScopedCall):
             self.payload = "result"
 
     def prepare_row(self) -> list[str | None]:
-        # The call may be sent again on a second connection. Keep the time of the first request,
-        # because the server may have started the lease's TTL as early as that.
+        # If the reply is slow, the call is sent again on a second connection. Keep the time of the
+        # first request, because it may have acquired the lock and started the lease's TTL.
         self.sent_at = self.sent_at or clock.now()
         self.acquisition.was_sent = self.acquisition.needs_release = True
         self.state.pending_acquires += 1

@@ -40,7 +40,8 @@ _POOLER_DENIED_PATTERN: Final = re.compile("authentication failed|no such|unsupp
 _SETTING_ERROR_PATTERN: Final = re.compile("(configuration|startup|value for) parameter")
 # Connection attempts to the hosts in the URL are staggered over this many seconds.
 _HOST_SPREAD_S: Final = 1.0
-# Connection attempts to the IP addresses of one host are staggered over this many seconds.
+# If a host has several IP addresses, the attempts to connect to them are staggered over this many
+# seconds.
 _ADDRESS_SPREAD_S: Final = 0.5
 _FIND_SCHEMA: Final = (
     "SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = 'aiodlock_lease'::regclass"
@@ -82,8 +83,9 @@ class PostgresDatabase:
     async def connect(self) -> Any:
         """Connect to the first usable host, starting with the host that was used most recently.
 
-        The statement cache is disabled, because prepared statements do not survive behind a
-        connection pooler. This method has no timeout, so the caller must apply one.
+        A connection pooler may send each query over a different server connection, so asyncpg's
+        cache of prepared statements is disabled. This method has no timeout, so the caller must
+        apply one.
         """
         if self._should_warn:
             self._should_warn = False
@@ -147,7 +149,10 @@ class PostgresDatabase:
         )
 
     async def pin_schema(self, connection: Any) -> None:
-        """Find the tables' schema once, so that later changes to `search_path` have no effect."""
+        """Look up and remember which schema contains the lock tables, unless it is already known.
+
+        The client keeps using that schema even if `search_path` changes later.
+        """
         if not self.schema:
             self.schema = await connection.fetchval(_FIND_SCHEMA)
 
@@ -171,8 +176,8 @@ class PostgresDatabase:
         """Return whether `connection` always reaches the same server process.
 
         A connection pooler may send each transaction to a different process. Poolers report a fake
-        process ID at login, so this method detects one by comparing that ID with the result of
-        `pg_backend_pid()`. If the URL says that the pooler is in session mode, this returns True.
+        process ID at login, so return False if that ID differs from `pg_backend_pid()`. If the URL
+        says that the pooler is in session mode, skip the comparison and return True.
         """
         pid = connection.get_server_pid()
         return self._url.is_session_pooler or pid == await connection.fetchval(
@@ -223,7 +228,8 @@ def translate_error(error: BaseException, name: str) -> NotAllowedError | Transi
 def _combine_errors(errors: Sequence[Exception]) -> Exception:
     """Combine the connection errors from several servers into one error.
 
-    The result is a permanent error only if every server denied access.
+    If there is only one error, or every server denied access, return the first error. Otherwise,
+    return a `ConnectionError`, so that the failure is treated as temporary.
     """
     translated = [translate_error(error, "") for error in errors]
     if len(errors) == 1 or all(isinstance(failure, NotAllowedError) for failure in translated):

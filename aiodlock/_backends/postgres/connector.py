@@ -96,7 +96,7 @@ class AsyncpgLoopProxy:
         """Return a future that never logs "Future exception was never retrieved".
 
         If a connection attempt is cancelled just before TLS negotiation, asyncpg leaves behind a
-        future that nothing awaits.
+        future that nothing awaits. If that future failed, asyncio would log the message.
         """
         future = self._loop.create_future()
         future.add_done_callback(lambda done: done.cancelled() or done.exception())

@@ -1,8 +1,8 @@
 """Translate the PostgreSQL URLs of libpq, ORMs and hosting providers into options for asyncpg.
 
-asyncpg treats every query parameter that it does not know as a server setting. A misspelled
-`sslmode` would therefore be noticed only after the client had logged in without TLS. To prevent
-that, this module passes on only the parameters that it knows.
+asyncpg sends unknown query parameters to the server as settings. If `sslmode` were misspelled,
+asyncpg could log in without TLS before the server rejected the setting. To prevent that, this
+module passes only recognized parameters to asyncpg.
 """
 
 from __future__ import annotations
@@ -162,9 +162,9 @@ def _parse_options(url: ParsedUrl) -> dict[str, str]:
 def _configure_tls(
     url: ParsedUrl, options: dict[str, str], *, requires_channel_binding: bool
 ) -> TlsContext | None:
-    """Set `sslmode` in `options` to match the URL's other TLS options.
+    """Set `options["sslmode"]` to a mode that requires TLS if the URL has other TLS options.
 
-    asyncpg ignores those options unless `sslmode` makes TLS mandatory.
+    Without such a mode, asyncpg would ignore the other TLS options.
 
     Returns:
         A TLS context if the server must be verified against the system's certificate authorities.

@@ -64,9 +64,9 @@ _log = logging.getLogger("aiodlock")
 # The maximum number of leases to extend in one script call. A script blocks the server for all
 # other clients, and extending 100 leases takes about 0.5 ms.
 _MAX_EXTEND_BATCH: Final = 100
-# The maximum number of failed releases to remember. A waiter whose release failed may still be
-# queued on the server. If it is granted the lock later, the client must retry the release. When the
-# limit is reached, the oldest failed release is forgotten.
+# A waiter that gives up sends a release request to leave the server's queue. If that request fails,
+# the server may still grant it the lock, and the client must then retry the release. The client
+# remembers up to this many failed releases, and forgets the oldest first.
 _MAX_UNCONFIRMED_RELEASES: Final = 1000
 
 
@@ -79,8 +79,8 @@ class RedisBackend(
     """Stores locks on a Redis server or a Redis Cluster.
 
     The backend uses one connection to each primary for requests, and one more connection for
-    Pub/Sub notifications. On a cluster, it also uses one connection for sharded Pub/Sub to each
-    primary on which it has waited for a lock.
+    Pub/Sub notifications. On a cluster, the first wait for a lock on each primary also opens a
+    sharded Pub/Sub connection to that primary.
 
     Args:
         router_factory: A function that creates the connection router. Its argument is a callback
@@ -221,8 +221,8 @@ class RedisBackend(
     def _subscribe_to_shard_channel(self, token: str, key: str) -> None:
         """Subscribe to the sharded Pub/Sub channel of the lock whose key is `key`.
 
-        This is called each time a waiter fails to acquire the lock, so that the client subscribes
-        on the new node if the lock's hash slot has moved.
+        The lock's hash slot can move to another node while a task waits. This method is therefore
+        called after each unsuccessful attempt, and subscribes on the node that now owns the slot.
         """
         node = self._router.get_node_name(key)
         if not node or token not in self._waiters or self._is_closed:
@@ -236,8 +236,9 @@ class RedisBackend(
                 on_lost=self._wake_all_waiters,
             )
         # The client subscribes to a limited number of channels on each node. Once the limit is
-        # reached, adding a channel means evicting another. Allow this only the first time a waiter
-        # fails to acquire the lock, or waiters would evict each other's channels on every poll.
+        # reached, adding a channel means evicting another. A waiter may evict a channel only after
+        # its first failed attempt to acquire the lock. Otherwise, waiters would evict each other's
+        # channels on every poll.
         self._shard_subscribers[node].add(
             build_shard_channel(self._prefix, self._client_id, key),
             evict=token not in self._subscribed_tokens,
@@ -350,9 +351,9 @@ class RedisBackend(
         self, lease: LeaseRef[AcquisitionState], call: ScriptCall, timeout: float
     ) -> NotOwned | None:
         state = self._context.get_or_create_state(lease.acquisition)
-        # This request ends the lease, just as a release does. If its reply is lost, a later
-        # `release()` finds that the lease is gone, and could wrongly report the lease as lost. To
-        # prevent that, count this request as a release attempt until its reply arrives.
+        # If this request ends the lease but no reply arrives, the caller may still call `release()`
+        # and find the lease gone. `release()` reports that as a lost lease unless there was an
+        # earlier release attempt. So count this request as a release attempt until it gets a reply.
         state.release_count += 1
         try:
             is_owned, current_value = await self._executor.execute(call, timeout, retry=True)
@@ -402,9 +403,9 @@ class RedisBackend(
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
         """Run the diagnostic checks, which take at most 15 s plus one request timeout.
 
-        A connect timeout in the URL extends this limit. If the server is too slow to finish in
-        time, return the results collected so far. The `timeout` argument is ignored, because
-        enforcing it would raise an error and discard those results.
+        If the URL sets a connect timeout, the checks get extra time to connect. When time runs out,
+        this method returns the results collected so far. It ignores the `timeout` argument, because
+        raising a timeout error would discard those results.
         """
         from .diagnostics.runner import diagnose
 
@@ -430,8 +431,9 @@ class RedisBackend(
         if len(self._unconfirmed_releases) > _MAX_UNCONFIRMED_RELEASES:
             del self._unconfirmed_releases[next(iter(self._unconfirmed_releases))]
 
-    # The callbacks below run as soon as a reply or Pub/Sub message is read. A reply therefore wakes
-    # the next waiter even if the task that sent the request has been cancelled.
+    # The connection calls the methods below as soon as it reads a reply or a Pub/Sub message. They
+    # do not depend on the task that sent the request, so the next waiter is woken even if that task
+    # has been cancelled.
 
     def _wake_holder_after_release(self, status: int, current_value: str) -> None:
         if status == 0:
@@ -440,10 +442,10 @@ class RedisBackend(
             self._wake_waiter(tokens.parse_owner_token(current_value))
 
     def _wake_holder_if_waiting(self, current_value: str | None) -> None:
-        """Wake the local waiter, if any, that a server reply names as the lock's new holder.
+        """If a server reply shows that one of this client's waiters holds the lock, wake it.
 
-        The waiter should also receive a Pub/Sub notification. It is not marked as notified here, so
-        that `acquire` can check the Pub/Sub connection if that notification has not arrived.
+        The server also notifies that waiter through Pub/Sub. `acquire` uses `_notified_tokens` to
+        detect a missing notification, so this method must not add the waiter to that set.
         """
         if waiter := self._waiters.get(tokens.parse_owner_token(current_value or "")):
             waiter.wake()
@@ -451,11 +453,12 @@ class RedisBackend(
     def _wake_waiter(self, token: str) -> None:
         """Wake the waiter with owner token `token`, so that it polls the server.
 
-        Any client can publish a notification, so the waiter must ask the server whether it really
-        holds the lock.
+        A notification does not prove that the waiter was granted the lock, because any Redis client
+        can publish one.
 
-        If the waiter has given up but its release request failed, the server may still have granted
-        it the lock. In that case there is nobody to wake, so retry the release.
+        A waiter that gives up sends a release request to leave the queue. If that request failed,
+        the server may have granted the lock to a waiter that no longer exists. In that case, retry
+        the release.
         """
         if waiter := self._waiters.get(token):
             self._notified_tokens.add(token)

@@ -39,7 +39,8 @@ class ExtendCall(ScriptCall):
         self.results: dict[int, tuple[int, Any]] = {}
         """The result for each lease, by index.
 
-        A result is `(1, remaining ms)` if the lease was extended, or else `(0, lock value)`.
+        A result is `(1, remaining TTL in ms)` if the lease was extended. Otherwise, it is
+        `(0, current value of the lock's key)`.
         """
 
     @property
@@ -66,9 +67,9 @@ class ExtendCall(ScriptCall):
             return
         for position, index in enumerate(self._sent_indexes[connection_id]):
             is_owned, result = reply[2 * position : 2 * position + 2]
-            # A Redis proxy may send the whole batch to the server that has the first key. Keys on
-            # other servers then appear to be missing. If a batch reports a lease as not held,
-            # ignore that result, so that the lease is checked again in a separate request.
+            # A Redis proxy may send the whole batch to the server that stores the batch's first
+            # key. Leases stored on other servers are then wrongly reported as not held. Ignore a
+            # "not held" result in a batch, so that the lease is checked again in its own request.
             if is_owned or len(self._leases) == 1:
                 self.results[index] = is_owned, result
 
@@ -105,8 +106,8 @@ class ExtendBatcher:
         except (LockError, TransientError) as failure:
             error = failure
         results: dict[int, tuple[int, Any] | LockError | TransientError] = {**call.results}
-        # An error on one key can fail the whole batch. To avoid losing the other leases, send a
-        # separate call for each lease that has no result yet.
+        # An error on one key can fail the whole batch. So that the other leases are still extended,
+        # send a separate call for each lease that has no result yet.
         cause = None if error is None else error.__cause__
         if len(leases) > 1 and (error is None or isinstance(cause, ResponseError)):
             if isinstance(cause, ClusterCrossSlotError):

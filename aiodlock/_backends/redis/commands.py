@@ -67,7 +67,7 @@ class AcquisitionState:
         packed_args: The lock's keys and the owner token, in RESP encoding. Acquire and release
             requests start with these arguments.
         pending_connection_ids: The IDs of the connections that have an unanswered acquire request.
-            Such a request can reach the server after a release that was sent on another connection.
+            If a release is sent on another connection, it can overtake such a request.
         release_count: The number of release requests sent so far.
         lease: The granted lease and its current deadline, until the lease ends. Set only with the
             `failover_grace` option.
@@ -154,9 +154,9 @@ class AcquireCall(ScriptCall):
         self._packed_args = (
             state.packed_args + _pack_ttls(ttl_ms, waiter_ttl_ms) + context.packed_channel_prefix
         )
-        # Hedging resends a slow request on a second connection. Allow it only if the caller does
-        # not join the queue, because a waiter's requests must reach the server in order. If a
-        # waiter's request is lost, its next poll serves as the retry.
+        # Hedging resends a slow request on a second connection, so requests can arrive out of
+        # order. A waiter's requests must arrive in order, so allow hedging only if the caller does
+        # not join the lock's queue (`waiter_ttl_ms` is 0).
         self.can_hedge = waiter_ttl_ms == 0
         self.can_reconnect = not acquisition.was_sent
         self.sent_at = 0.0
@@ -210,8 +210,9 @@ class AcquireCall(ScriptCall):
 class ReleaseCall(ScriptCall):
     """Releases a lock.
 
-    If an acquire request is still unanswered on another connection, the call also leaves a marker
-    (a tombstone) that makes the server reject that request.
+    If the caller's acquire request is still unanswered on another connection, it could reach the
+    server after the release and take the lock again. In that case, this call also stores a marker
+    (a tombstone) that makes the server reject the late request.
     """
 
     script = RELEASE
@@ -241,8 +242,9 @@ class ReleaseCall(ScriptCall):
         return SimpleScriptCall(DISCARD, self.name, [self.key], self.acquisition.token)
 
     def is_hedged_reply_final(self, reply: Any) -> bool:
-        # Status 1 means that the duplicate (hedged) request released the lock. Any other status may
-        # mean that the original request released it first, so wait for the original's reply.
+        # `reply` answers a second copy of the release request (the hedged request). Status 1 means
+        # that the copy released the lock. With any other status, the original request may have
+        # released the lock first, so wait for the reply to the original.
         return bool(reply[0] == 1)
 
     def on_sent(self, connection_id: int) -> None:
@@ -283,8 +285,8 @@ class SharedReleaseCall(ReleaseCall):
 class ReleaseWithCooldownCall(ReleaseCall):
     """Releases a lock but keeps it unavailable until `cooldown_until` on the local clock.
 
-    The remaining cooldown is computed again each time the request is sent. Only the first request
-    that reaches the server takes effect.
+    The request carries the time left until `cooldown_until`, which is recomputed for each retry. If
+    several attempts reach the server, only the first takes effect.
     """
 
     script = RELEASE_WITH_COOLDOWN
@@ -321,7 +323,7 @@ class ReleaseWithCooldownCall(ReleaseCall):
 def get_release_call_factory(
     *, is_shared: bool, cooldown_until: float | None
 ) -> Callable[..., ReleaseCall]:
-    """Return the constructor of the call that releases a shared or an exclusive lock.
+    """Return a factory that creates the right kind of `ReleaseCall` for a lock.
 
     If `cooldown_until` is already in the past, the lock is released without a cooldown.
     """
@@ -525,7 +527,7 @@ ACQUIRE_CALLS: Final[dict[type[Acquisition], Callable[..., AcquireCall]]] = {
     TicketAcquisition: AdoptCall,
     OnceAcquisition: GetResultOrAcquireCall,
 }
-"""The call classes for acquisitions that do not use the plain `AcquireCall`."""
+"""Maps an acquisition type to the class that builds its request. The default is `AcquireCall`."""
 
 
 def build_hand_over_call(lease: LeaseRef[AcquisitionState], ticket: str, ttl_ms: int) -> ScriptCall:

@@ -49,8 +49,8 @@ class RedisFactory(BackendFactory):
     Args:
         redis: The redis-py client. The factory closes this client only if `client_factory` is
             given or `take_ownership` was called.
-        client_factory: A function that creates a new redis-py client. It is called after the old
-            client is closed, and after the process forks.
+        client_factory: A function that creates a new redis-py client. It is used to replace a
+            client that was closed, or that was inherited from the parent process in a fork.
         url: The URL that the client was created from.
 
     Raises:
@@ -73,8 +73,8 @@ class RedisFactory(BackendFactory):
         self._is_inherited = False
         self._closes_supplied_client = False
         timeout = self.redis.get_connection_kwargs().get("socket_connect_timeout")
-        # If the user did not set a connect timeout, redis-py reports its own default. Treat that
-        # value as "not set", unless the URL specifies it explicitly.
+        # If the user did not set a connect timeout, redis-py reports its own default. A timeout
+        # that equals this default therefore counts as "not set", unless it came from the URL.
         is_in_url = url is not None and self.connect_timeout_option in url.options
         self.connect_timeout = (
             timeout if is_in_url or timeout != REDIS_PY_CONNECT_TIMEOUT_S else None
@@ -120,8 +120,8 @@ class RedisFactory(BackendFactory):
 
     @property
     def _has_grace_periods(self) -> bool:
-        # An in-process fakeredis server cannot fail over, so skip the grace period, which would
-        # only slow down tests.
+        # A "server" argument means that the client uses an in-process fakeredis server. Such a
+        # server cannot fail over, so a grace period would only slow down tests.
         return (
             self.failover_grace is not None and "server" not in self.redis.get_connection_kwargs()
         )

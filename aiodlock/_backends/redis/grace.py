@@ -77,9 +77,9 @@ GUARDED_SCRIPTS: Final = {
     STATUS: STATUS,
     RESTORE: RESTORE,
 }
-"""Maps each script that `failover_grace` affects to the version that is used with the option.
+"""Maps a script to the variant that runs in its place when `failover_grace` is set.
 
-That version first runs `grace_term.lua`, which detects a failover or restart.
+Each variant first runs `grace_term.lua`, which detects a failover or restart.
 """
 
 CLUSTER_UNSUPPORTED_REASON: Final = (
@@ -92,9 +92,9 @@ _GRACE_PERIOD_PATTERN: Final = re.compile(r"GRACEPERIOD (\d+)")
 # limit must be below 60 s, which is how long the server remembers a release. Otherwise, a delayed
 # request could restore a lease that was already released.
 _MAX_RESTORE_DELAY_S: Final = 30.0
-# Before a lease is force-released, the client writes a key that stops the holder from restoring the
-# lease. That key lasts this much longer than the longest possible lease, because the holder can
-# still extend the lease until the release arrives.
+# A force-release takes two requests. The first writes a key that stops the holder from restoring
+# the lease, and the second releases the lease. The key must outlast the lease, which the holder may
+# extend between the two requests. This margin is therefore added to the key's TTL.
 _REVOKED_MARGIN_S: Final = 60.0
 _RESTORED: Final = 1
 _OUT_OF_DATE: Final = 2
@@ -160,11 +160,11 @@ class GraceBackend(RedisBackend):
         self._logged_until = -math.inf
 
     def _encode_guarded(self, call: ScriptCall, connection_id: int, use_eval: bool) -> bytes:
-        """Encode `call` with the additional key and arguments that `grace_term.lua` takes."""
+        """Encode `call`, adding the key and arguments that the `failover_grace` check needs."""
         count, packed = call.encode_args(connection_id)
         script = GUARDED_SCRIPTS[call.script]
-        # The arguments are the key count, the keys, and the script's own arguments. Put the marker
-        # key right after the key count, which is the first RESP bulk string.
+        # `packed` holds the key count, the keys and the script's arguments, as RESP bulk strings.
+        # Split off the key count in order to increment it and insert the marker key as KEYS[1].
         _, key_count, rest = packed.split(b"\r\n", 2)
         return b"*%d\r\n%b%b%b%b%b" % (
             count + 5,
@@ -183,10 +183,11 @@ class GraceBackend(RedisBackend):
         waiter_ttl_ms: int,
         timeout: float,
     ) -> Granted | Refused:
-        # A release reserves the lock and a fencing token for the next waiter, until that waiter's
-        # queue entry expires. After a failover, the new primary may still have this reservation
-        # even though the old primary went on to issue higher tokens. Make queue entries expire
-        # within the grace period, so that the waiter cannot claim the outdated token.
+        # When a lock is released, the server reserves the lock and a fencing token for the next
+        # waiter. The reservation lasts as long as that waiter's queue entry. After a failover, the
+        # new primary may have an old reservation, whose token is lower than tokens already issued.
+        # Limit the TTL of queue entries, so that such a reservation expires during the grace
+        # period, while no one can acquire the lock.
         waiter_ttl_ms = min(waiter_ttl_ms, self._grace_ms)
         try:
             result = await super().acquire(
@@ -279,9 +280,9 @@ class GraceBackend(RedisBackend):
                 return not_owned
         except (LockError, TransientError) as error:
             return error
-        # Restoring a lease does not move its deadline. A later deadline is safe only once no client
-        # can still be using the previous primary, so send a normal extend request, which checks
-        # that condition (see `grace_before_extend.lua`).
+        # The restored lease still has its old deadline. Extending it is unsafe while any client may
+        # still be using the previous primary. Use a normal extend request, which the server rejects
+        # until all clients have had time to switch (see `grace_before_extend.lua`).
         (result,) = await super().extend([lease], ttl_ms=ttl_ms, timeout=deadline - clock.now())
         return result
 
@@ -302,8 +303,8 @@ class GraceBackend(RedisBackend):
         if result.removed or lease is None or lease.deadline <= clock.now():
             return result
         # If the lock key belongs to a later holder or to another application, the lease was lost.
-        # An earlier holder (one with a smaller fencing token) does not count, because a lagging
-        # replica can still have that holder's value after a failover.
+        # A key that belongs to an earlier holder (one with a smaller fencing token) does not prove
+        # a loss. After a failover, the new primary may simply have an outdated copy of the key.
         if result.value is not None:
             stored = tokens.parse_lock_value(result.value)
             if stored is None or stored.fencing_token >= tokens.parse_fencing_token(lease.value):
@@ -383,10 +384,10 @@ class GraceBackend(RedisBackend):
         if not status.may_restore or not is_wanted() or lease.deadline <= clock.now():
             return False
         if acquisition.is_copy:
-            # The event loop is blocked, and the `max_stall` thread is extending the lease through
-            # its own backend. Do not restore the lease from this thread. The event loop would not
-            # know about the request, so it could not stop a delayed one from restoring the lease
-            # after the lease has been released.
+            # This is the `max_stall` thread, which extends the lease while the event loop is
+            # blocked. A restore request from this thread could arrive after the event loop has
+            # released the lease, and would then recreate the lock. The event loop would not know
+            # about the request and could not stop it, so do not send one.
             raise TransientError(
                 "the server lost the lease in a failover or restart, and the lease cannot be "
                 "restored while the event loop is blocked"
@@ -416,10 +417,10 @@ class GraceBackend(RedisBackend):
     ) -> bool:
         """Write `value` to the lock key, and make the key expire at `expires_at`.
 
-        `expires_at` and `deadline` are on the local clock. The server rejects a request that
-        arrives after `deadline`, so it needs that deadline on its own clock. This method takes the
-        server time in `status` and adds the time left until `deadline`. Because `status` was read
-        a moment ago, the result can be early but never late.
+        `expires_at` and `deadline` are times on the local clock. The server must reject the request
+        if it arrives after `deadline`, so this method converts `deadline` to the server's clock,
+        using the server time in `status`. That time is slightly out of date, so the converted
+        deadline can be too early but never too late.
         """
         now = clock.now()
         timeout = min(deadline - now, _MAX_RESTORE_DELAY_S)

@@ -45,8 +45,8 @@ INSPECT_GRACE: Final = LuaScript("grace_inspect", min_reply_length=2)
 _SCAN_COUNT: Final = 1000
 # The number of items that come before the list of holders in the reply from `inspect.lua`.
 _HEADER_LENGTH: Final = 7
-# The TTL to report for a waiter that has no expiry time on the server. The waiter is treated as
-# alive, because the next poll of the lock will give it a new expiry time.
+# Redis may evict the key that stores the waiters' expiry times while the waiters are still running.
+# A waiter whose expiry time is missing is therefore reported as alive, with this TTL.
 _DEFAULT_WAITER_TTL_S: Final = 6.0
 
 
@@ -134,8 +134,9 @@ def _merge_holder_records(
 
     The merged TTL is how long a majority of the nodes will still have the lease.
     """
-    # When the client restores a lease on a node that lost it, that node has a different fencing
-    # token until the client sends it the correct one. Use the token that the most nodes report.
+    # The nodes can disagree about the fencing token. If a node loses a lease and the client
+    # restores it, that node has the wrong token until the client corrects it. Use the most common
+    # token.
     fencing_token, node_count = Counter(record.fencing_token for record in records).most_common(1)[
         0
     ]
@@ -257,7 +258,6 @@ class _NameScan:
             async with asyncio.timeout(self.timeout):
                 await _check_has_all_keys(node)
         glob, cursor = build_scan_pattern(self.prefix, self.pattern), 0
-        # This loop always ends, because SCAN returns the cursor 0 once it has visited every key.
         while len(self.names) <= self.limit:
             command = ("SCAN", cursor, "MATCH", glob, "COUNT", _SCAN_COUNT)
             async with asyncio.timeout(self.timeout):

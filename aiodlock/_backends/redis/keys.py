@@ -83,10 +83,11 @@ def _build_counter_key(prefix: str, hash_tag: str) -> str:
 def _compute_hash_tag(slot: int) -> str:
     """Return a string of 6 octal digits that Redis Cluster hashes to `slot`.
 
-    A tag's slot is the low 14 bits of its CRC-16. For each of those bits, there is a precomputed
-    mask that flips only that bit of the slot when it is XORed with any tag. This function starts
-    from the tag for slot 0, and applies the mask for each bit that is set in `slot`. The masks are
-    combined in advance into two tables, one for the low 7 bits and one for the high 7 bits.
+    The string is used as a hash tag, and a tag's slot is the low 14 bits of its CRC-16. Each of
+    these bits has a precomputed mask: XORing a tag with the mask flips that one bit of the tag's
+    slot. This function starts from the tag for slot 0, and applies the masks of all the bits that
+    are set in `slot`. It looks up the combined masks in two tables, one for the low 7 bits of
+    `slot` and one for the high 7 bits.
     """
     return f"{_TAG_OF_SLOT_ZERO ^ _LOW_BITS_MASKS[slot % 128] ^ _HIGH_BITS_MASKS[slot // 128]:06o}"
 

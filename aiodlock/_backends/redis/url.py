@@ -262,7 +262,8 @@ def _convert_options(query: Mapping[str, str], scheme: str) -> dict[str, Any]:
 def _is_valid_option(name: str, value: str, scheme: str, topology: Topology) -> bool:
     """Return whether redis-py accepts a query parameter.
 
-    redis-py's own error is discarded, because it could quote part of a password.
+    If redis-py rejects the parameter, return False instead of letting its exception propagate,
+    because the error message could contain part of a password.
     """
     if _OBJECT_OPTION_PATTERN.fullmatch(name) or name in ("host", "port", "path"):
         return False

@@ -5,8 +5,9 @@ opens a separate session for each TTL in use, after rounding the TTL up to whole
 and queues are created on demand, and a timer periodically removes those that are idle. The lock
 algorithm is in `contender.py`.
 
-If the client's prefix starts with a slash, the lock's path is exactly the URL's path followed by
-the prefix and the lock name. This lets users share a lock with Curator and kazoo.
+If the client's prefix starts with a slash, a lock's znode path is the URL's path, the prefix and
+the lock name joined together, with no escaping. Users can then share a lock with Curator and kazoo
+by choosing the same path.
 """
 
 from __future__ import annotations
@@ -206,8 +207,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
         ttl_ms = clock.to_milliseconds(ttl)
         if self._url.connect_timeout:
-            # A request is limited to the request timeout, so connect first. If connecting fails,
-            # the request below reports the error.
+            # `_request` gives up after `request_timeout`, which may be shorter than the URL's
+            # `connect_timeout`. Connect first, so that a slow connection has time to open. If
+            # connecting fails, the `_request` call below reports the error.
             with contextlib.suppress(TimeoutError, TransientError, protocol.RequestDeniedError):
                 async with asyncio.timeout(timeout):
                     await self._get_or_create_session(ttl_ms).ensure_connected()
@@ -319,9 +321,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
     async def _get_or_create_queue(self, name: str, ttl_ms: int) -> LockQueue:
         session = await self._ensure_session_for_ttl(ttl_ms)
         if (session, name) not in self._queues:
-            # If the client's prefix starts with a slash, kazoo clients may be using the same lock.
-            # kazoo creates the lock's parent znode only once, and fails if it later disappears. The
-            # parent znode must therefore never be deleted.
+            # A prefix that starts with a slash (`_uses_exact_paths`) lets aiodlock share locks with
+            # the kazoo library. kazoo creates a lock's parent znode only once, and fails if that
+            # znode is later deleted. With such a prefix, make the parent znode persistent.
             self._queues[session, name] = LockQueue(
                 session, self.get_storage_key(name), is_persistent=self._uses_exact_paths
             )

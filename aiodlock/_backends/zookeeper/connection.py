@@ -4,11 +4,12 @@ If the ZooKeeper leader hears nothing from a session for the session timeout, it
 and deletes its znodes. The client sends pings from the event loop. If the event loop is blocked,
 the session therefore expires and its locks are freed, just as a lease would expire.
 
-A reply to a ping does not prove that the leader knows about the ping, because the client may be
-connected to a follower. A follower answers pings even when it is cut off from the leader, and it
-reports active sessions to the leader only twice per tick (the server's `tickTime`). A write, in
-contrast, succeeds only if it reaches the leader. The client therefore treats a ping as confirmed
-only after a successful write, which must have been sent at least half a tick after the ping.
+A ping keeps the session alive only if the leader learns of it. The client may be connected to a
+follower, which answers pings itself and reports them to the leader twice per tick (the server's
+`tickTime`). A follower answers pings even when it is cut off from the leader, so a reply is not
+enough. A successful write, however, proves that the follower can reach the leader. The client
+therefore relies on a ping only after it sends a write at least half a tick later, and that write
+succeeds.
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ from .protocol import RequestDeniedError, ZooKeeperConnection
 #   most half of the server's `tickTime`, and a session timeout is at least twice `tickTime`.
 _PING_LAG_RATIO, _LEASE_RATIO = 1 / 4, 2 / 3
 # If the client requests too long a session timeout, the server grants `maxSessionTimeout` instead.
-# That timeout is much longer than `tickTime`, so 1/8 of it is enough for a ping to reach the
-# leader. A lease's TTL may then be up to 3/4 of the session timeout.
+# This maximum is much longer than `tickTime`, so the safety margin can be smaller. A ping needs at
+# most 1/8 of the timeout to reach the leader, and a lease's TTL may be up to 3/4 of the timeout.
 _CAPPED_PING_LAG_RATIO, _CAPPED_LEASE_RATIO = 1 / 8, 3 / 4
 _PINGS_PER_TIMEOUT: Final = 16
 _MAX_TIMEOUT_MS: Final = 0x7FFFFFFF
@@ -123,9 +124,9 @@ class ZooKeeperSession:
             RequestDeniedError: Every server rejected the client.
         """
         self.last_used_at = clock.now()
-        # If pings were missed, the session may be close to expiring. A lease cannot outlast its
-        # session, so a new lease could end too soon. Reconnect in that case. Unlike a ping,
-        # the connection handshake renews the session on the ZooKeeper leader immediately.
+        # If the client has missed pings, its session may expire soon, and any new lease would
+        # expire with it. Reconnect to renew the session. Reconnecting renews it immediately,
+        # whereas a ping takes effect only when the server reports it to the ZooKeeper leader.
         remaining_ms = (self.compute_deadline(self.timeout_ms) - self.last_used_at) * 1000
         if self._connection is not None and remaining_ms < self.max_ttl_ms / 2:
             self._connection.abort("too many pings were missed")
@@ -225,16 +226,16 @@ class ZooKeeperSession:
         """Return the timeout for connecting to one server.
 
         The timeout is short in the first round of attempts, so that a pending request still has
-        time to reach another server. It doubles with each round, in case connections are just slow.
-        A connect timeout that the user has set applies to every attempt instead.
+        time to reach another server. The timeout doubles with each round, in case connections are
+        just slow. If the URL specifies a connect timeout, every attempt uses that value instead.
         """
         if self.url.connect_timeout:
             return self.url.connect_timeout
         if attempt == 1 and failure_count < len(self.servers) - 1:
             return self._read_timeout_s / 2
-        # The session can expire while the client is reconnecting. To leave time for other servers,
-        # limit each attempt to a fifth of the session timeout, but allow at least the request
-        # timeout.
+        # The session expires if reconnecting takes too long. Limit each attempt to a fifth of the
+        # session timeout, so that there is time to try other servers. If the request timeout is
+        # longer than this limit, use the request timeout instead.
         max_s = min(DEFAULT_CONNECT_TIMEOUT_S, self.timeout_ms / 5000 or math.inf)
         if len(self.servers) > 1:
             max_s = clock.compute_backoff(attempt, initial_s=self._request_timeout, max_s=max_s)
@@ -298,8 +299,9 @@ class ZooKeeperSession:
             reply.read_bytes(reply.read_int())
         )
         self.timeout_ms = min(timeout_ms, self.timeout_ms or timeout_ms)
-        # Pings are recorded only to work out when the ZooKeeper leader last heard from this
-        # session. A successful handshake always reaches the leader, so discard the older pings.
+        # `_pings` is used only to estimate when the ZooKeeper leader last heard from this session.
+        # A successful handshake always reaches the leader and is more recent than those pings, so
+        # they are no longer needed.
         self._confirmed_at = sent_at
         self._pings.clear()
 
@@ -323,8 +325,8 @@ class ZooKeeperSession:
 def _combine_failures(failures: list[tuple[ServerAddress, Exception]]) -> Exception:
     """Combine the connection errors from all servers into one error.
 
-    The result is a permanent error only if every server denied access, because a single server may
-    just be misconfigured.
+    If every server denied access, return the last denial. Otherwise, return a `TransientError`,
+    because the client may still be able to connect to one of the servers later.
     """
     _, last_error = failures[-1]
     if all(isinstance(error, RequestDeniedError) for _, error in failures):

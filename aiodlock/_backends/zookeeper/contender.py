@@ -7,8 +7,9 @@ the znode, and retries until the server confirms the deletion.
 
 If a create or delete request gets no response, the contender does not know whether its znode
 exists. It sets `is_in_doubt`, and its next operation searches the queue for the znode. However, the
-request can still take effect after that search. This can happen if the server that received the
-request was frozen, and the client has since reconnected to it. Two rules make a late request safe:
+request can still take effect after that search. For example, a server can freeze, resume, and
+process the old request only after the client has reconnected to it. Two rules make a late request
+safe:
 
 - Once a delete request has been sent for a znode, that znode is never used to acquire the lock.
 - Every create request uses a different name. If a delayed request creates a znode, the backend can
@@ -268,9 +269,8 @@ class ZooKeeperContender:
         self._predecessor = queue.znodes[index - 1]
         path = queue.build_znode_path(self._predecessor)
         connection.watches[path] = functools.partial(self._on_watch_event, queue, self._predecessor)
-        # Set a child watch on the predecessor, although it never has children. A child watch fires
-        # only when the znode is deleted. A data watch would also fire if another client wrote to
-        # the znode.
+        # The predecessor never has children, so a child watch on it fires only when it is deleted.
+        # A data watch would also fire whenever another client wrote to the predecessor.
         if await connection.request(protocol.pack_get_children(path, watch=True)):
             return refused
         connection.watches.pop(path, None)
@@ -321,10 +321,9 @@ class ZooKeeperContender:
     async def _find_znode_after_lost_reply(
         self, queue: LockQueue, connection: ZooKeeperConnection
     ) -> None:
-        # The request that got no reply may not have been applied yet, so listing the queue now
-        # could miss its effect. ZooKeeper applies writes in order, so send a dummy write first,
-        # which makes the listing wait for earlier writes. The dummy write changes nothing, because
-        # it targets a znode that does not exist.
+        # An earlier write got no reply, and the server may not have applied it yet. Reading the
+        # queue now could miss that write, so first send a dummy write to a znode that does not
+        # exist. ZooKeeper processes the earlier write, the dummy write and the read in that order.
         connection.request(_pack_touch(queue, self.znode_prefix))
         await queue.refresh(connection)
         self._znode = next(filter(self._is_own_znode, queue.znodes), None)

@@ -28,7 +28,7 @@ _RESERVED_XIDS: Final = {_PING: -2, _AUTH: -4}
 _WATCH_XID, _NODE_DELETED = -1, 2
 
 PATH_PATTERN: Final = re.compile(r"(/(?!\.\.?(/|$))[ -.0-~\xa0-\ud7ff\uf900-\uffef]+)*")
-"""The paths that ZooKeeper's `PathUtils.validatePath` accepts. The root is the empty string."""
+"""Matches a valid ZooKeeper path, except that the root must be written as "" instead of "/"."""
 PATH_RULES: Final = (
     "A path cannot contain control characters or emoji, and no segment may be empty, '.' or '..'."
 )
@@ -48,9 +48,9 @@ _DENIED_MESSAGES: Final = {
     -124: "the server requires another authentication scheme, such as SASL",
     -125: "the path's quota has been exceeded",
 }
-# This limit is large enough for a list of 500,000 znode names. It also catches connections to other
-# kinds of server, such as HTTP. If the first four bytes of a text response are read as a message
-# length, the result exceeds the limit.
+# This limit is large enough for a list of 500,000 znode names. It also detects a connection to the
+# wrong kind of server, such as an HTTP server. The client reads the first four bytes of a response
+# as the message length, and four bytes of text, such as "HTTP", give a length above this limit.
 _MAX_MESSAGE_BYTES: Final = 1 << 27
 # The read timeout is checked at least this often, in case `read_timeout_s` has been reduced.
 _TIMEOUT_CHECK_INTERVAL_S: Final = 0.25
@@ -101,14 +101,14 @@ def pack_touch(path: str, *, is_private: bool) -> bytes:
     The client uses this request to confirm that its znode still exists. A read could return stale
     data, whereas a write succeeds only if a majority of the servers commit it.
     """
-    # Set the ACL to its current value, because ACL changes do not trigger watches. Writing the
-    # znode's data instead would wake any kazoo client that is waiting for this znode, and kazoo
-    # restarts its acquire timeout whenever it is woken.
+    # A client that uses the kazoo library may be waiting for the lock and watching this znode.
+    # Writing the znode's data would trigger that watch, which restarts kazoo's acquire timeout.
+    # Instead, set the ACL to its current value, which triggers no watches.
     return pack_fields(_SET_ACL, path, *_build_acl(is_private), _ANY_VERSION)
 
 
 def _build_acl(is_private: bool) -> tuple[int | str, ...]:
-    """Return the fields of an ACL that gives full access to the current user, or to everyone."""
+    """Return an ACL that gives full access to the current user if `is_private`, else to anyone."""
     return (1, _ALL_PERMISSIONS, *(("auth", "") if is_private else ("world", "anyone")))
 
 
@@ -123,7 +123,7 @@ def pack_get_children(path: str, *, watch: bool = False) -> bytes:
 
 
 def pack_delete(path: str) -> bytes:
-    """Encode a delete request, which has no effect if the znode has children."""
+    """Encode a request to delete a znode. The server rejects it if the znode has children."""
     return pack_fields(_DELETE, path, _ANY_VERSION)
 
 
@@ -262,9 +262,9 @@ class ZooKeeperConnection(asyncio.Protocol):
         if not self._pending or self._pending[0][0] != xid:
             raise TransientError("the server sent an unexpected response")
         if code and code not in _NO_EFFECT_CODES and code not in _DENIED_MESSAGES:
-            # This includes errors such as "session expired" and "session moved". Raising closes the
-            # connection, and the client finds out whether the session is still alive when it
-            # reconnects.
+            # Errors such as "session expired" and "session moved" end up here. Raising an exception
+            # closes the connection. When the client reconnects, it finds out whether the session is
+            # still alive.
             raise TransientError(f"ZooKeeper returned error {code}")
         _, future = self._pending.popleft()
         if code in _DENIED_MESSAGES:
@@ -295,7 +295,8 @@ class ZooKeeperConnection(asyncio.Protocol):
         while self._coalesced:
             self._enqueue_with_xid(*self._coalesced.popitem())
         if len(self._pending) == len(self._write_buffer):
-            # No reply was pending, so the read timeout starts now.
+            # The server has replied to every request sent so far. Measure the read timeout from
+            # now, so that the time the connection was idle does not count toward it.
             self._last_reply_at = clock.now()
         self._transport.write(b"".join(self._write_buffer))
         self._write_buffer.clear()

@@ -37,7 +37,8 @@ MAX_CLOCK_SKEW_S: Final = 300.0
 # A record is written by acquiring a lock and then releasing it with a cooldown. If the process dies
 # between those two requests, the lock expires after this TTL.
 _WRITE_TTL_MS: Final = 30_000
-_MAX_JOB_NAME_BYTES: Final = 506  # Leaves room for "@tick1" in a lock name of 512 bytes.
+# A record's lock name is the job name plus "@tick1" or "@tick2", and must fit in 512 bytes.
+_MAX_JOB_NAME_BYTES: Final = 506
 
 
 class _Record(NamedTuple):
@@ -114,7 +115,7 @@ class TickRecords:
                 if response.is_grace_period
                 else f"another instance is writing {name!r}"
             )
-        # The record is written only if the release succeeded and started the cooldown. If the
+        # A record is a lock in cooldown, so it exists only if the release above succeeded. If the
         # release was retried and found no lock to release, assume that the first attempt succeeded
         # but its response was lost.
         if released is None or not (released.removed or released.was_retried):
@@ -123,7 +124,7 @@ class TickRecords:
             )
 
     async def _read_in_order(self, backend: Backend, now: float) -> list[_Record]:
-        """Return both records, the older one first."""
+        """Return the job's two records of completed runs, the older one first."""
         return sorted([await self._read_one(backend, name, now) for name in self._names])
 
     async def _read_one(self, backend: Backend, name: str, now: float) -> _Record:

@@ -40,9 +40,9 @@ _DEFAULT_GRACE_S: Final = 300.0
 # next run therefore wakes up at this interval to check the time.
 _CLOCK_CHECK_INTERVAL_S: Final = 1.0
 _RECORD_RETRY_DELAY_S: Final = 1.0
-# How long the server keeps the record of a completed run, counted from the next scheduled run.
-# `MAX_CLOCK_SKEW_S` would be long enough to prevent duplicate runs. The record is kept for longer
-# so that a service that restarts after an outage can log which runs it missed.
+# The server keeps the record of a completed run until this long after the next run is due. This
+# lets a service that restarts after an outage log which runs it missed. To prevent duplicate runs,
+# the value must be at least `MAX_CLOCK_SKEW_S`.
 _RECORD_RETENTION_S: Final = _DAY_S
 
 
@@ -104,8 +104,10 @@ class CronRunner(JobRunner):
         return now if due_tick is None else due_tick - 1
 
     async def _acquire_and_run(self) -> None:
-        # At startup, contact the server immediately instead of sleeping until the next scheduled
-        # run. Otherwise, a wrong password or a missed run would go unnoticed until then.
+        # Sleep until the next scheduled run, except in two cases:
+        # - The job has just started and has not read its records from the server yet. Sleeping
+        #   first would delay the discovery of a wrong password or a missed run.
+        # - A successful run still has to be recorded on the server.
         if self._has_read_records and self._unrecorded_tick is None:
             await self._sleep_until_next_tick()
         self._runtime = self._get_runtime()
@@ -137,8 +139,8 @@ class CronRunner(JobRunner):
         tick = await self._find_tick_to_run()
         if tick is None:
             return
-        # This process may have been paused and lost the lock since it found that a run is due.
-        # Another instance could then have done the run, so check that the lock is still held.
+        # If this process was paused during the calls above, it may have lost the lock, and another
+        # instance may already have run the job. Check that the lock is still held.
         lease.check()
         get_controller(lease).scheduled_at = self._schedule.to_datetime(tick)
         if tick != self._current_tick:
@@ -162,9 +164,9 @@ class CronRunner(JobRunner):
     async def _find_tick_to_run(self) -> int | None:
         """Return the scheduled time of the run that is due, or None. Log any missed runs."""
         recorded = await self._records.read(self._runtime.backend, time.time())
-        # Look for runs scheduled after `_handled_until`, and advance it if the server has recorded
-        # a later run. On the first read, use the recorded time even if it is earlier, so that any
-        # runs that were missed while the service was down are found and logged.
+        # Another instance may have completed a later run, so move `_handled_until` forward to the
+        # recorded time. On the first read, also allow it to move backward, so that any runs that
+        # were missed while the service was down are found and logged.
         if recorded > (self._handled_until if self._has_read_records else -math.inf):
             self._handled_until = recorded
         if not self._has_read_records and self._may_record_expire_too_soon(recorded):
@@ -179,9 +181,10 @@ class CronRunner(JobRunner):
     def _may_record_expire_too_soon(self, recorded: float) -> bool:
         """Return whether the record of the run at `recorded` must be written again.
 
-        The record may have been written under an earlier schedule that had more frequent runs. If
-        `grace` is long, the record could then expire while a run that it covers is still due, and
-        an instance that starts later would repeat that run.
+        A record expires one day after the next run is due, according to the schedule in use when
+        the record was written. If the schedule has since changed, for example from hourly to
+        weekly, the record may expire while a completed run is still less than `grace` seconds old.
+        An instance that starts at that point would find no record and repeat the run.
         """
         now = time.time()
         tick = self._schedule.find_due(now - self._grace, now, self._grace).to_run
@@ -204,9 +207,10 @@ class CronRunner(JobRunner):
         """Record the last successful run on the server, unless it has already been recorded.
 
         If the server is unreachable or denies access, keep retrying while holding the job's lock.
-        Releasing the lock first would let another instance repeat the run. The retries continue for
-        one TTL, or until it is too late for any instance to start that run, whichever is later.
-        After that, the error is raised.
+        Releasing the lock first would let another instance repeat the run. Give up and raise the
+        error once one TTL has passed and the run can no longer be repeated. A run can be repeated
+        until `grace` seconds after its scheduled time, or until the next run is due if that is
+        sooner.
         """
         give_up_at = clock.now() + max(lease.ttl, self._retry_until - time.time())
         while self._unrecorded_tick is not None:
@@ -217,10 +221,10 @@ class CronRunner(JobRunner):
                 await asyncio.sleep(_RECORD_RETRY_DELAY_S)
 
     async def _record(self, lease: Lease, tick: int) -> BaseException | None:
-        """Make one attempt to record `tick`, and return the error if the attempt fails.
+        """Try once to record that the run scheduled at `tick` completed, and return any error.
 
-        If the caller is cancelled, the attempt finishes before the cancellation propagates. This
-        cannot take forever, because every request has a timeout.
+        If the caller is cancelled, the attempt finishes before the cancellation propagates. The
+        delay is limited, because every request has a timeout.
         """
         now = time.time()
         keep_s = max(0.0, self._schedule.find_next(tick) - now) + _RECORD_RETENTION_S
@@ -248,8 +252,9 @@ class CronRunner(JobRunner):
     def _delay_next_run(self, controller: LeaseController, next_run_at: float) -> None:
         """Delay the retry of a failed run by putting the job's lock in a cooldown.
 
-        The cooldown ends at `next_run_at`, or earlier if by then it would be too late to retry the
-        run. A longer cooldown could block the next scheduled run.
+        The cooldown ends at `next_run_at` (the time of the retry) or at the deadline for retrying
+        the run, whichever comes first. A cooldown that outlasted this deadline could block the next
+        scheduled run.
         """
         due_for_s = self._retry_until - time.time()
         super()._delay_next_run(controller, min(next_run_at, clock.now() + due_for_s))

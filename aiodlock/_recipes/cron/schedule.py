@@ -62,9 +62,10 @@ class CronSchedule:
         return datetime.fromtimestamp(tick, self._zone)
 
     def find_next(self, after: float) -> int:
-        """Return the first tick that is later than `after`."""
-        # The search finds only minutes that begin after `start`, but the next tick may be later in
-        # the current minute. Start one minute early to include that minute.
+        """Return the first scheduled time that is later than `after`, as a POSIX timestamp."""
+        # If the schedule has a seconds field, the next scheduled time may be in the same minute as
+        # `after`. The search below finds only minutes that begin after `start`, so start it one
+        # minute early.
         start = self.to_datetime(math.floor(after) - 60)
         minutes = (
             heapq.merge(*(self._match_local_times(start, fold) for fold in (0, 1)))
@@ -72,8 +73,9 @@ class CronSchedule:
             else (int(minute.timestamp()) for minute in CronSim(self._minute_expression, start))
         )
         ticks = (minute + second for minute in minutes for second in self._seconds)
-        # Skip the ticks at or before `after`. If `start` is in the hour that repeats when daylight
-        # saving time ends, the search can return ticks from up to an hour earlier.
+        # The search starts a minute early, so its first results may be at or before `after`. They
+        # can be up to an hour too early during the hour that repeats when daylight saving time
+        # ends. Skip those results.
         return next(tick for tick in ticks if tick > after)
 
     def _match_local_times(self, start: datetime, fold: int) -> Iterator[int]:
@@ -117,9 +119,9 @@ class CronSchedule:
         """
         if self.find_next(first) > until:
             return first
-        # After a long outage, there may be millions of scheduled times to step through. Use a
-        # binary search instead. The time that we want is the earliest one for which `find_next()`
-        # returns a time after `until`.
+        # After a long outage, there may be millions of scheduled times, too many to check one by
+        # one. Use a binary search to find the first second `t` for which `find_next(t) > until`.
+        # That second is the last scheduled time in the range.
         seconds = range(first, math.floor(until) + 1)
         return seconds[bisect.bisect_right(seconds, until, key=self.find_next)]
 

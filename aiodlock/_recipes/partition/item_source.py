@@ -35,8 +35,9 @@ _LOAD_TIMEOUT_S: Final = 30.0
 class ItemSource:
     """Loads a partition group's item list, and creates a `Lock` object for each item.
 
-    The `locks` attribute maps item names to those objects. The `on_change` callback runs when this
-    member's copy of the list changes, and when any member announces a change.
+    Each member of the group loads its own copy of the list. The `on_change` callback runs when this
+    copy changes, and when any member announces that its copy has changed. The `locks` attribute
+    maps each item's name to its `Lock`.
     """
 
     def __init__(

@@ -32,13 +32,14 @@ _log = logging.getLogger("aiodlock")
 
 # How often a member counts the group's members and adjusts the number of items that it owns.
 _BALANCE_INTERVAL_S: Final = 1.0
-# A member that owns too few items rebalances early, to find free items sooner. It still waits at
-# least this long between rebalances.
+# The minimum time between those adjustments. A member that owns fewer items than its share may
+# adjust more often than `_BALANCE_INTERVAL_S`, so that it finds free items sooner.
 _MIN_BALANCE_INTERVAL_S: Final = 0.1
 # The number of item locks to inspect concurrently while searching for free items.
 _INSPECT_BATCH_SIZE: Final = 100
-# While all items are taken, a member that needs more keeps inspecting their locks to find a free
-# one. If the group stays unchanged, the member slows down to at most this many locks per second.
+# A member that owns too few items keeps inspecting the locks of the other items until one is free.
+# If the group's members and items stay the same, it slows down to this many inspections per second
+# or fewer.
 _MAX_INSPECTIONS_PER_S: Final = 200
 # The minimum time between warnings about items that could not be acquired. Without a limit,
 # thousands of items could each log the same error.
@@ -165,9 +166,9 @@ class PartitionMember:
         """
         snapshot = await self._group.inspect_members()
         member_tokens = [record.owner_token for record in list_members_by_age(snapshot)]
-        # If the backend returned only part of the member list, this member's position in the list
-        # is unknown. When the items do not divide evenly, the first members each get an extra one.
-        # Assume that this member is first, so that no item is left without an owner.
+        # When the items do not divide evenly, the first members in the list each get an extra item.
+        # If the backend returned only part of the list, this member cannot tell whether it is one
+        # of them. Assume that it is first, so that no item is left without an owner.
         if snapshot.holder_count > len(snapshot.holders):
             member_tokens = [lease.owner_token] * snapshot.holder_count
         if lease.owner_token not in member_tokens:
@@ -231,9 +232,9 @@ class PartitionMember:
         """
         await asyncio.shield(self.joined)
         while True:
-            # Wait long enough for a member that is below its quota to take a free item first. If a
-            # member has crashed, the others raise their quotas only after its lease on `join_lock`
-            # expires, so also wait for at least that lock's TTL.
+            # Give members that are below their quota time to take the free items first. Wait for at
+            # least the TTL of `join_lock`, because that is how long it can take the group to notice
+            # that a member has crashed and to raise the remaining members' quotas.
             grace_period_s = max(self._group.join_lock.ttl, 4 * self._compute_search_interval())
             await asyncio.sleep(max(grace_period_s, self._item_source.refresh_interval))
             unassigned = list(self._get_unassigned_check_times())
@@ -259,7 +260,8 @@ class PartitionMember:
     async def _find_free_items(self, item_names: Iterable[str]) -> list[str]:
         """Inspect the items concurrently, and return those whose locks are free.
 
-        An item is left out if this member started a worker for it during the inspection.
+        This member may start a worker for an item while the inspections are still running. Such an
+        item is not returned, even if its lock appeared to be free.
         """
         async with asyncio.TaskGroup() as tasks:
             checks = {
@@ -310,9 +312,9 @@ class PartitionMember:
         Items that this member held before are checked first. The rest are checked in random order,
         so that members rarely compete for the same item.
         """
-        # `_extra_items` are items that this member took in addition to its quota, because no other
-        # member acquired them. The group's members or items have now changed, so another member may
-        # be able to take those items. Count them toward the quota again.
+        # This member may hold more items than its quota, because no other member took them. The
+        # group's members or items have now changed, so another member may be able to take them.
+        # Stop exempting them from the quota, so that this member releases any excess.
         self._extra_items.clear()
         previous, self._changed_at = self._next_check_at, clock.now()
         self._next_check_at = {
@@ -328,8 +330,8 @@ class PartitionMember:
             if worker.acquire_error is not None:
                 self._log_acquire_error(worker.acquire_error)
             if name in self._next_check_at:
-                # If this member held the item, it should try to get that item back before any
-                # other. Items are checked in order of `_next_check_at`, and -1 sorts first.
+                # If this member held the item, it should try to reacquire it before trying other
+                # items. Items are checked in order of `_next_check_at`, so -1 puts this one first.
                 self._next_check_at[name] = (
                     -1 if worker.lease else clock.now() + _MIN_BALANCE_INTERVAL_S
                 )

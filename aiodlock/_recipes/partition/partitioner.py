@@ -49,11 +49,11 @@ class Partitioner:
     async def owner(self, name: str) -> str | None:
         """Return the member that holds the item `name`, or None if the item has no owner.
 
-        This method only reads from the server, so it is safe to cancel. The owner may have changed
-        by the time it returns.
+        This method only reads from the server, so it is safe to cancel. The item may already have a
+        different owner when you receive the result.
 
         Args:
-            name: The name of an item, without the group's name as a prefix.
+            name: The name of an item. Do not prefix it with the group's name.
 
         Returns:
             The owner's `lease.holder`, in the form `<label>:<client id>`, or None.

@@ -52,8 +52,8 @@ class ItemWorker(JobRunner):
     async def run(self) -> None:
         """Acquire the item's lock and run `serve`, and repeat both steps if `serve` fails.
 
-        `serve` may record its fencing token in a database with `fence.claim()`, which rejects a
-        token that it has already seen. Each run therefore gets a new lease, with a new token.
+        Each run of `serve` gets a new lease, and so a new fencing token. If the lease were reused,
+        a `fence.claim()` call in `serve` would fail, because a token can be claimed only once.
         """
         try:
             while lease := await self._try_acquire():
@@ -77,8 +77,8 @@ class ItemWorker(JobRunner):
     def _delay_next_run(self, controller: LeaseController, next_run_at: float) -> None:
         """Record when to restart `serve`. The worker keeps the lease until then.
 
-        Unlike a job, a worker does not set a cooldown on the lock. A cooldown would prevent other
-        members from taking over the item.
+        The base class sets a cooldown, which keeps the lock unavailable after it is released. This
+        override does not, because other members would then be unable to take over the item.
         """
         self._next_run_at = next_run_at
 

@@ -22,7 +22,8 @@ TRUNCATABLE_COLUMNS: Final = (LOCK_TABLE_HEADER.index("name"), LOCK_TABLE_HEADER
 """The columns that may be truncated. Numbers are never truncated, as they could be misread."""
 # A client ID has 32 hex digits. The first 8 are enough to tell clients apart and to search logs.
 _SHORT_ID_LENGTH: Final = 8
-_UNKNOWN_TYPE: Final = "unknown type"  # The Lua script returns this if it cannot read a key's type.
+# `inspect.lua` reports this as a key's type if the Redis user is not allowed to run TYPE.
+_UNKNOWN_TYPE: Final = "unknown type"
 _PARTITION_HEADER: Final = ("partition", "member", "items", "rebalancing")
 _KIND_BY_ACCESS: Final[dict[Access | None, str]] = {
     None: "lock",

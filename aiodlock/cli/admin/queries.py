@@ -142,7 +142,7 @@ async def open_admin_client(
 
 
 async def list_locks_and_partitions(admin: AdminClient, pattern: str, *, limit: int) -> LockListing:
-    """List the matching locks. For partition groups, also list the items of each member.
+    """List the matching locks. For a partition group, also list which member holds each item.
 
     Args:
         admin: The client to query.

@@ -102,7 +102,8 @@ class _LockPoller:
         self._args = args
         self._deadline = float("inf") if args.wait is None else started_at + args.wait
         self._last_reply_at = started_at
-        self._reported_owner: str | None = None  # The last reported holder's owner token.
+        # The owner token of the holder that was last shown to the user.
+        self._reported_owner: str | None = None
         self._has_warned = False
 
     async def wait_until_free(self) -> LockReport:

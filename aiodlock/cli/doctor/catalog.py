@@ -80,7 +80,10 @@ CHECKS: Final = (
 
 
 def _load_catalog() -> dict[str, FindingKind]:
-    """Return all finding kinds by ID, including an `ok` kind for each check."""
+    """Return every kind of finding that `aiodlock doctor` can report, keyed by ID.
+
+    Besides the kinds in the `diagnostics.toml` files, each check has one that means it passed.
+    """
     folders = (resources.files(__package__), *resources.files("aiodlock._backends").iterdir())
     files = [folder / "diagnostics.toml" for folder in folders]
     text = "".join(file.read_text("utf-8") for file in files if file.is_file())

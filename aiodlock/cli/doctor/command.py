@@ -145,7 +145,8 @@ async def _measure_acquire_latencies(locks: LockClient) -> list[float]:
     """Acquire a lock with a random name several times, and return each latency in seconds."""
     lock = locks.lock(f"doctor:{secrets.token_hex(8)}", wait_timeout=0)
     if get_factory(locks).connect_timeout:
-        # The user expects connections to open slowly, so do not count connecting as latency.
+        # The user has set a connect timeout, which suggests that connecting is slow. Acquire the
+        # lock once before measuring, so that the latencies do not include the time to connect.
         async with lock:
             pass
     latencies_s: list[float] = []

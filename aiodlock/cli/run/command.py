@@ -284,9 +284,9 @@ def _is_periodic(args: argparse.Namespace) -> bool:
 def _build_periodic_job_runner(
     client: LockClient, args: argparse.Namespace
 ) -> functools.partial[Coroutine[Any, Any, None]]:
-    """Return `client.run` with the command-line options applied, using `functools.partial`.
+    """Return a `functools.partial` that calls `client.run` with the command-line options.
 
-    The caller only has to pass the function to run periodically.
+    Its only remaining argument is the job function.
     """
     incompatible = (args.wait, args.hold_at_least, args.permits)
     if any(option is not None for option in incompatible) or args.reader or args.writer:

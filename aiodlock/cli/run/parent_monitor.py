@@ -18,7 +18,7 @@ import signal
 
 
 def main() -> None:
-    """Wait for EOF on stdin, then kill the command and the process group."""
+    """Wait for EOF on stdin, then kill the command and the monitor's own process group."""
     pid = os.read(0, 32)
     os.read(0, 1)
     if pid:

@@ -62,7 +62,8 @@ async def spawn_child(
                 command, environment, monitor, terminal, signal_handler, can_resume
             )
         except OSError as error:
-            # A script whose interpreter is missing also counts as "not found", as in a shell.
+            # `FileNotFoundError` is also raised if a script exists but its interpreter does not.
+            # Report both cases as "not found", as a shell does.
             is_missing = isinstance(error, FileNotFoundError)
             exit_code = ExitCode.NOT_FOUND if is_missing else ExitCode.NOT_EXECUTABLE
             raise CommandError(f"{command[0]}: {error.strerror}", exit_code) from None
@@ -188,9 +189,10 @@ class ChildProcess:
     def _send_signal(self, signum: Signals) -> None:
         """Send a signal to the command's process group.
 
-        The command starts in a group that aiodlock creates. A signal in `PROCESS_ONLY_SIGNALS` is
-        sent only to the command, not to the rest of that group. If the command has since moved to a
-        new group that it leads, the whole new group receives every signal.
+        Signals in `PROCESS_ONLY_SIGNALS` normally go only to the command's own process. However,
+        the command may have left its original group and created a new one. In that case, every
+        signal is sent to the whole new group. The original group still receives the signals that
+        are not in `PROCESS_ONLY_SIGNALS`.
         """
         # A suspended process cannot handle SIGTERM or SIGHUP until it is resumed. Follow these
         # signals with SIGCONT, as shells and init systems do.
@@ -208,7 +210,11 @@ class ChildProcess:
                     os.kill(self._pid, current_signal)
 
     def _poll_status(self) -> None:
-        """Check whether the command has exited or been suspended, and whether its monitor died."""
+        """Check whether the command has exited or been suspended.
+
+        Also log a warning if the monitor has died. The monitor is the helper process that kills the
+        command if `aiodlock run` dies.
+        """
         if self.exit_status.done():
             return
         pid, status = os.waitpid(self._pid, os.WNOHANG | os.WUNTRACED)
@@ -246,7 +252,8 @@ class ChildProcess:
             return  # This process was resumed. The SIGCONT handler will resume the command.
         # The kernel did not suspend this process, because its process group is orphaned (no shell
         # controls it). Without a shell, the command would stay suspended forever, so resume it
-        # here. If the command is waiting for the terminal, send SIGHUP first, as the kernel would.
+        # here. If the command was suspended for using the terminal from the background, send SIGHUP
+        # first. The kernel does the same to suspended processes when their group becomes orphaned.
         if signum in _TTY_ACCESS_SIGNALS:
             self._send_signal(Signals.SIGHUP)
         self._resume_if_allowed()

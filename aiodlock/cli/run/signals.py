@@ -93,7 +93,7 @@ class ControllingTerminal:
         self._pgid = pgid
         self._fd: int | None = None
         self.was_requested = False
-        """Whether the command needs the terminal, and so must be resumed in the foreground."""
+        """Whether `lend()` has been called, which means that the command needs the terminal."""
         self._is_lent = False
 
     def __enter__(self) -> Self:

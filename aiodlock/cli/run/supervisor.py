@@ -93,9 +93,9 @@ async def run_periodically(
 
         async def work(lease: Lease) -> None:
             if stopped_by:
-                # A signal arrived just as this run began, so the run is about to be cancelled. A
-                # cancelled run is not recorded as successful even if its command succeeds, so wait
-                # for the cancellation instead of starting the command.
+                # A signal arrived just as this run began, and `stop()` has cancelled the job. If
+                # the command ran now, its success would not be recorded. Do not start it, and wait
+                # here until the cancellation reaches this task.
                 await asyncio.get_running_loop().create_future()
             status = await _run_command(command, lease, signal_handler)
             if signal_handler.shutdown_signal is not None:
@@ -184,8 +184,8 @@ async def _supervise(child: ChildProcess, lease: Lease) -> int | None:
     grace = min(_MAX_GRACE_S, lease.ttl * _GRACE_RATIO)
     lost_task = asyncio.create_task(lease.wait_lost())
     try:
-        # The command is given `grace` seconds to shut down before the lease expires. Sleep until
-        # the lease has only that much time left. If it was extended in the meantime, sleep again.
+        # If the lease cannot be extended, the command must be told to stop `grace` seconds before
+        # the lease expires. Sleep until then. If the lease was extended meanwhile, sleep again.
         while not lost_task.done() and lease.remaining > grace:
             await _wait_for_exit_or_loss(child, lost_task, timeout=lease.remaining - grace)
             if child.exit_status.done():
@@ -201,9 +201,9 @@ async def _stop_child(
 ) -> None:
     """Stop the command by sending SIGTERM, followed by SIGKILL.
 
-    The command has until just before the lease expires to exit, or at most `_LOST_GRACE_S` seconds
-    if the lease is already lost. SIGKILL is sent even if the command exits in time, because other
-    processes may remain in its process group.
+    SIGKILL is sent just before the lease expires. If the lease is already lost, it is sent at most
+    `_LOST_GRACE_S` seconds after SIGTERM. If the command exits sooner, SIGKILL is sent at that
+    point, to stop any other processes that remain in the command's process group.
     """
     remaining = max(0.0, lease.remaining - grace * _KILL_RESERVE_RATIO)
     if lost_task.done():

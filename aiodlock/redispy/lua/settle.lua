@@ -8,8 +8,9 @@
 --
 -- Returns:
 --   1  The key held the claim, and now holds the token.
---   2  The key already holds the token. Usually an earlier attempt of this request stored it. If
---      the claim has expired, another client that uses the same token may have stored it instead.
+--   2  The key already holds the token. Usually this request is a retry, and an earlier attempt
+--      succeeded. It is also possible that the claim expired, and another client then acquired the
+--      lock with the same token.
 --   0  The key holds neither the claim nor the token.
 
 local value = redis.pcall('GET', KEYS[1])

@@ -52,10 +52,10 @@ BEGIN
   -- still uses the lock. A batch that only updates queue entries or ends leases does not need to
   -- wait. If a crash undoes such a batch, the leftover entries and leases simply expire.
   --
-  -- A retried request may find that its first attempt granted the lock, but the replicas may not
-  -- have that grant yet. This is safe, because the retry always locks a row, which PostgreSQL
-  -- counts as a write. The retry's commit therefore waits until the replicas have all earlier
-  -- writes, including the grant.
+  -- A retried request may find that its first attempt already granted the lock. The retry must
+  -- still wait for that grant to reach the replicas, but PostgreSQL waits only in transactions that
+  -- write. The retry always locks a row, which counts as a write, so its commit waits until the
+  -- replicas have all earlier writes, including the grant.
   IF NOT _must_last THEN
     _settings := set_config('synchronous_commit', 'off', true);
   ELSIF current_setting('synchronous_commit') IN ('off', 'local') THEN
@@ -72,8 +72,9 @@ END $$;
 -- Run each operation in a batch, and return the replies in _answers. Set _must_last to true if the
 -- batch's changes must survive a crash. The commit then has to wait for the disk and replicas.
 --
--- This code cannot be part of the procedure aiodlock_v1, because it declares a variable of the type
--- aiodlock_lease. PostgreSQL can find that type only after the procedure has set the search path.
+-- This function is separate from its caller, aiodlock_v1, because it needs a variable of the type
+-- aiodlock_lease. If aiodlock_v1 declared the variable, PostgreSQL would look up the type before
+-- aiodlock_v1 had set the search path.
 CREATE OR REPLACE FUNCTION aiodlock_v1_dispatch(
   _calls text[], _skips bool, OUT _answers json, OUT _must_last bool
 ) LANGUAGE plpgsql AS $$
@@ -142,8 +143,8 @@ BEGIN
         WHEN 'keep' THEN aiodlock_v1_keep(_row, _call[3], _call[5]::int8, _call[7])
         WHEN 'discard' THEN aiodlock_v1_discard(_call[2], _call[7]::int8)
         WHEN 'inspect' THEN aiodlock_v1_inspect(_call[2], _call[7] IS NOT NULL)
-        -- This operation searches for lock names that start with a given string. The client wraps
-        -- that string in braces, as it does every lock name, so remove the closing brace.
+        -- Search for lock names by prefix. The client wraps the prefix in braces like a lock name.
+        -- Remove the closing brace, because "{job}" would not match "{job:1}", but "{job" does.
         WHEN 'names' THEN aiodlock_v1_names(left(_call[2], -1))
       END;
       _must_last := true;
@@ -241,9 +242,10 @@ BEGIN
     IF aiodlock_v1_is_valid_counter(_fence) AND aiodlock_v1_clear(_name) THEN
       IF _fence > aiodlock_v1_high_water_mark() THEN
         -- Future fencing tokens must exceed this lock's last token, so raise the high-water mark
-        -- (an upper bound on the tokens of deleted locks) before deleting the lock. Tokens are
-        -- normally timestamps. Raise the mark to at least the current time, so that it also covers
-        -- the locks that will be deleted in the next minute.
+        -- (an upper bound on the tokens of deleted locks) before deleting the lock.
+        --
+        -- Tokens are normally timestamps. Raising the mark to at least the current time therefore
+        -- covers the other unused locks too, and avoids updating the mark for each of them.
         --
         -- If another transaction is updating the mark, stop instead of waiting. A later call will
         -- delete the remaining locks.
@@ -272,8 +274,8 @@ END $$;
 --   7.    The number of waiters.
 --   8.    Up to 200 holders, each as [lease value, seconds left, whether it is a reader].
 --   9.    Up to 200 waiters, each as [owner token, seconds waited, seconds left].
---   10.   The process IDs of open transactions that called Lease.guard() and now block the lock,
---         although their lease has ended.
+--   10.   The process IDs of open transactions that called Lease.guard() on a lease that has since
+--         ended. Such a transaction prevents anyone from acquiring the lock.
 --   11.   The cached result of a `once` call as [fencing token, seconds left], or null.
 --
 -- Items 9 and 10 are empty lists unless _tells_queue is true.
@@ -282,8 +284,8 @@ RETURNS json LANGUAGE plpgsql AS $$
 BEGIN
   RETURN (
     WITH holder AS (SELECT * FROM aiodlock_lease WHERE name = _name AND ends > clock_timestamp()),
-    -- Expired queue entries are not deleted right away. A waiter whose entry has just expired may
-    -- only be slow, so count it. Ignore entries that expired more than 6 s ago.
+    -- A slow client may still be waiting even though its queue entry has expired. Keep counting it
+    -- as a waiter for 6 s after the entry expires.
     waiter AS (SELECT * FROM aiodlock_waiter WHERE name = _name AND ends > now() - interval '6 s')
     SELECT json_build_array(
       'seen', NULL, NULL, aiodlock_v1_now_us(),

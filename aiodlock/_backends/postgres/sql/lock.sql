@@ -111,8 +111,8 @@ BEGIN
       UPDATE aiodlock_lease SET waiters = waiters + 1 WHERE name = _row.name AND seat = '';
     END IF;
   END IF;
-  -- Try to grant the lock if its main row (_row) has no unexpired lease. This is always the case
-  -- for a read-write lock or semaphore, because their leases are stored in separate rows.
+  -- Try to grant the lock unless its main row (_row) holds a valid lease. Read-write locks and
+  -- semaphores store their leases in separate rows, so they always enter this branch.
   IF _row.ends <= clock_timestamp() THEN
     IF (aiodlock_v1_head(_row.name)).token <> _token THEN
       _notified := aiodlock_v1_let_in(_row.name);
@@ -260,13 +260,12 @@ RETURNS int8 LANGUAGE sql IMMUTABLE AS $$
 $$;
 
 -- Discard the cached result of a `once` call, but only if it was computed under the lease with the
--- given fencing token. The reply is always ["seen"].
+-- given fencing token. Return the status ["seen"], whether or not a result was discarded.
 CREATE OR REPLACE FUNCTION aiodlock_v1_discard(_name text, _fencing_token int8)
 RETURNS json LANGUAGE plpgsql AS $$
 BEGIN
-  -- Mark the result as expired instead of deleting it. An earlier operation in this batch may
-  -- already have reported a cache hit, and the result is only copied into the reply at the end of
-  -- the batch.
+  -- Mark the result as expired instead of deleting it. Cached results are copied into the reply at
+  -- the end of the batch, so an earlier operation that had a cache hit still needs this row.
   UPDATE aiodlock_note SET ends = 'epoch'
   WHERE about = _name AND aiodlock_v1_result_token(result) = _fencing_token;
   RETURN '["seen"]';

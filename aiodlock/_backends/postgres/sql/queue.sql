@@ -42,9 +42,9 @@ BEGIN
   RETURN coalesce((SELECT result::int8 FROM aiodlock_note WHERE about = 'fence'), 0);
 END $$;
 
--- Return whether the fencing token _fence is safely below the largest int8 value. If it is not, the
--- server stops granting the lock. Otherwise, incrementing the token could overflow, and that error
--- would abort the whole batch of operations, including those on other locks.
+-- Return whether the fencing token _fence is safely below the largest int8 value. An overflow error
+-- while incrementing the token would abort the whole batch of operations, including those on other
+-- locks. To avoid that, the server stops granting a lock whose token fails this check.
 CREATE OR REPLACE FUNCTION aiodlock_v1_is_valid_counter(_fence int8) RETURNS bool LANGUAGE sql AS $$
   SELECT _fence < 9000000000000000000
 $$;
@@ -65,9 +65,9 @@ $$;
 -- Try to grant the lock to the client with the owner token _token. Return the new lease value, or
 -- NULL if the lock was not granted.
 --
--- The lock is granted if it is free, or if _ticket is the ticket for which Lease.hand_over() has
--- reserved it. However, if the previous holder called Lease.guard() in a transaction, the lock is
--- not granted until that transaction ends.
+-- The lock is granted if it is free, or if it was handed over and _ticket matches the ticket from
+-- Lease.hand_over(). However, if the previous holder called Lease.guard() in a transaction, the
+-- lock is not granted until that transaction ends.
 CREATE OR REPLACE FUNCTION aiodlock_v1_grant(
   _name text, _token text, _ends timestamptz, _ticket text = NULL
 ) RETURNS text LANGUAGE plpgsql AS $$
@@ -155,14 +155,14 @@ BEGIN
     _head := aiodlock_v1_head(_name);
     EXIT WHEN _head.token IS NULL;
     -- The waiter may have crashed, so give it only a short lease, which it extends when it next
-    -- polls. The lease ends when the waiter's queue entry would have expired. It is also limited to
-    -- 6 s, in case the server's clock has been set back since the entry was written.
+    -- polls. The lease ends when the waiter's queue entry would have expired, which is normally
+    -- within 6 s. Cap the lease at 6 s in case the server's clock has been set back.
     _value := CASE WHEN _admitted_count < 50 THEN
       aiodlock_v1_grant(_name, _head.token, least(_head.ends, aiodlock_v1_after(6000))) END;
     IF _value IS NULL THEN
       EXIT WHEN NOT (_admitted_count = 50 OR _admitted_count = 0 AND _wakes);
-      -- Wake the first waiter that is still in the queue, so that it polls the server. One call
-      -- admits at most 50 waiters. If the lock has room for more, the poll will admit them.
+      -- Either _wakes is true, or this call has reached its limit of 50 waiters. Wake the next
+      -- waiter so that it polls the server. That poll admits more waiters if the lock has room.
       RETURN _notified || aiodlock_v1_tell(_head.token || '/0');
     END IF;
     PERFORM aiodlock_v1_leave(_name, _head.token);

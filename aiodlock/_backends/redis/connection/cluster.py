@@ -216,8 +216,8 @@ class ClusterRouter:
         """
         # The first load of the slot map opens two connections in sequence, so it gets twice the
         # connect timeout. Later refreshes get only the request timeout, so that an unresponsive
-        # node does not delay the switch to a new primary. That may be too short on a slow network,
-        # so if a refresh times out, the next one gets twice as long, up to the connect timeout.
+        # node does not delay the switch to a new primary. A slow network may need more time, so
+        # each refresh that times out doubles the limit for the next one, up to the connect timeout.
         has_map = bool(self._cluster.get_primaries())
         try:
             async with asyncio.timeout(

@@ -67,8 +67,8 @@ class ScriptExecutor:
     borrows a separate connection from the pool instead.
 
     Args:
-        probe_once: The executor checks the Redis user's permissions before it first acquires a lock
-            on a server. If true, that check is not retried after a transient error.
+        probe_once: If true, do not retry the permission check after a transient error. The executor
+            checks the Redis user's permissions before it first acquires a lock on a server.
     """
 
     def __init__(
@@ -191,9 +191,9 @@ class ScriptExecutor:
     ) -> Any:
         """Try `call` on a separate connection, using at most half of the remaining time.
 
-        This is used when `multiplexer` seems unresponsive. Return None if the call gets no reply,
-        for example because the pool has no spare connection. The caller then uses the rest of the
-        time to try `multiplexer`, whose connection may be slow rather than broken.
+        This method is used when the shared connection (`multiplexer`) seems unresponsive. Return
+        None if the call gets no reply or cannot be sent, for example because the pool has no spare
+        connection. The caller then falls back to the shared connection, which may only be slow.
         """
         if not call.can_hedge or self._borrower_count >= _MAX_BORROWERS:
             return None
@@ -242,7 +242,10 @@ class ScriptExecutor:
         self._verified_nodes.add(node)
 
     async def _run_permission_probe(self, probe_call: ScriptCall, node: str) -> Exception | None:
-        """Run the permission check. Return any error, so that every waiting caller can raise it."""
+        """Run the permission check, and return the error if it fails.
+
+        Several callers may be waiting for the same check. Each of them raises the returned error.
+        """
         try:
             (publish_error,) = await self.execute(
                 probe_call,

@@ -93,9 +93,10 @@ class Multiplexer(asyncio.Protocol):
     ) -> asyncio.Future[Any]:
         """Queue `call` for sending, and return a future whose result is the reply or the error.
 
-        `on_overdue` is called once if the connection has received nothing by the time half of the
-        call's timeout has passed. The callback can then resend the call on another connection and
-        pass the reply to `call.resolve`. The callback is used only if `call.can_hedge` is true.
+        If the connection has received nothing halfway to `deadline`, `on_overdue` is called once.
+        This callback can resend the call on another connection and pass the reply to
+        `call.resolve`. Calls that must not be resent this way (`call.can_hedge` is false) never
+        trigger the callback.
         """
         if call.future is not None:
             call = call.copy_for_retry()
@@ -123,8 +124,8 @@ class Multiplexer(asyncio.Protocol):
     def abort(self, cause: Exception | str) -> None:
         """Close the connection, and fail all pending calls.
 
-        A call that already has a reply from a second connection (`call.fallback`) gets that reply
-        instead of an error.
+        A slow call may have been resent on a second connection. If a reply from that connection is
+        stored in `call.fallback`, the call gets that reply instead of an error.
         """
         if self.close_task is not None:
             return
@@ -141,8 +142,8 @@ class Multiplexer(asyncio.Protocol):
 
         A firewall may have dropped the connection while it was idle.
         """
-        # `_has_stall_grace` is false if the event loop was recently blocked. Keep the connection
-        # open in that case, because the reply may have arrived without being read yet.
+        # If the event loop was recently blocked (`_has_stall_grace` is false), the reply may be
+        # waiting unread in the socket, so keep the connection open.
         if len(self._pending) == 1 and self._has_stall_grace:
             self.abort(f"no reply for {self._loop.time() - call.started_at:.2g} s")
 
@@ -264,8 +265,8 @@ class Multiplexer(asyncio.Protocol):
         """Schedule the next timeout check for `when`, replacing any check already scheduled."""
         if self._timer is not None:
             self._timer.cancel()
-        # Keep the due time in an attribute. uvloop's timer handles do not report their due time if
-        # they were scheduled for a time in the past.
+        # On uvloop, `self._timer.when()` does not work if the timer was scheduled for a time in the
+        # past, so store the due time separately.
         self._timer_due_at = when
         self._timer = self._loop.call_at(when, self._on_timer)
 
@@ -319,8 +320,8 @@ def _requires_reconnect(reply: Exception) -> bool:
     """Return whether the error means that this connection can no longer be used."""
     if isinstance(reply, AuthenticationError | ReadOnlyError) or not is_error_reply(reply):
         return True
-    # A "non local key" error also means that the server is no longer a primary. A demoted cluster
-    # node returns this error on connections that allow reads from replicas.
+    # When a cluster node is demoted from primary to replica, it returns a "non local key" error on
+    # connections that allow reads from replicas. The client must then connect to the new primary.
     return "non local key" in str(reply)
 
 

@@ -81,8 +81,8 @@ class BorrowedConnection:
     """A pooled connection that is reserved for exclusive use until `release` is called.
 
     redis-py's socket timeouts and retries are disabled while the connection is borrowed, because
-    callers enforce their own deadlines. Leaving them enabled would add more overhead than the lock
-    operation itself costs. On Python 3.11, redis-py's send timeout can also swallow a task's
+    callers enforce their own deadlines. These redis-py features would more than double the cost of
+    a lock operation. On Python 3.11, redis-py's send timeout can also swallow a task's
     cancellation.
     """
 
@@ -234,7 +234,8 @@ def _is_resp2_hello_reply(reply: Any) -> bool:
 
 def is_error_reply(error: Exception) -> bool:
     """Return whether `error` is an error reply from the server, not a connection failure."""
-    # redis-py raises subclasses of ConnectionError for some replies, such as LOADING and NOAUTH.
+    # redis-py raises ConnectionError itself when a connection fails, but raises subclasses of it
+    # for some error replies, such as LOADING and NOAUTH.
     is_connection_subclass = (
         isinstance(error, RedisConnectionError) and type(error) is not RedisConnectionError
     )
@@ -315,15 +316,17 @@ class ScriptCall:
     Such a duplicate is called a hedged request.
     """
     can_reconnect = False
-    """Whether to reconnect early if this call is sent on an idle connection and gets no reply.
+    """Whether the client may close an unresponsive connection before this call times out.
 
-    If no reply has arrived after about half of the call's timeout, the client closes the
-    connection, which leaves time to retry on a new one. Ignored if `can_hedge` is true.
+    This applies only if `can_hedge` is false and the connection was idle when the call was sent.
+    The client waits for about half of the call's timeout and then closes the connection, which
+    leaves time to retry on a new one.
     """
     acquires_lock = False
     """Whether the call can acquire a lock.
 
-    Before sending such a call, the client checks the Redis user's permissions.
+    Before sending the first such call to a server, the client checks that the Redis user may run
+    the commands that the lock scripts need.
     """
     encoder: RequestEncoder | None = None
     """A function that encodes the request in place of the default encoder.
@@ -513,7 +516,7 @@ def translate_error(error: BaseException, name: str, key: str = "") -> LockError
 def translate_connect_error(
     error: BaseException, name: str, *, uses_tls: bool
 ) -> LockError | TransientError:
-    """Translate a failure to connect, adding a hint if it suggests that only one side uses TLS."""
+    """Translate a connection error. Add a hint if the client and server may disagree on TLS."""
     translated = error if isinstance(error, TransientError) else translate_error(error, name)
     if isinstance(translated, LockError):
         return translated

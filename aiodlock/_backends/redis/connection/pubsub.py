@@ -24,9 +24,9 @@ _log = logging.getLogger("aiodlock")
 
 _MIN_RETRY_DELAY_S: Final = 0.05
 _MAX_RETRY_DELAY_S: Final = 5.0
-# A deliberate reconnect should be quick, even after earlier failures. `resubscribe` therefore caps
-# the failure count at this value, which limits the backoff delay to 0.2 s (`_MIN_RETRY_DELAY_S`
-# doubled twice).
+# The delay before reconnecting doubles with each failure. `resubscribe` closes the connection on
+# purpose and should reconnect quickly, so it caps the failure count at this value. That limits the
+# delay to 0.2 s (`_MIN_RETRY_DELAY_S` doubled twice).
 _MAX_RESUBSCRIBE_BACKOFF_STEPS: Final = 2
 # Let other tasks run after this many messages. Any client can publish to the channel, so a flood of
 # messages could otherwise block the event loop.
@@ -94,7 +94,8 @@ class Subscriber:
     async def resubscribe(self) -> None:
         """Close the Pub/Sub connection, so that the background task subscribes on a new one.
 
-        The task reconnects after only a short delay, because the subscription did not fail.
+        The connection is closed on purpose, so the task waits only briefly before reconnecting,
+        even if earlier failures have increased its retry delay.
         """
         self.is_current = False
         self._failure_count = min(self._failure_count, _MAX_RESUBSCRIBE_BACKOFF_STEPS)
@@ -157,8 +158,8 @@ class Subscriber:
             return self.is_subscribed or not self.is_current, error
         finally:
             self.is_subscribed = self.is_current = False
-            # A PING on this connection may still be unanswered. Cancel its timeout, which would
-            # otherwise fire after we reconnect and close the new connection.
+            # A PING on this connection may still be unanswered. Cancel its timeout. Otherwise, the
+            # timeout could fire after we have reconnected, and it would close the new connection.
             self._stop_waiting_for_pong()
             if self._borrowed is not None:
                 borrowed, self._borrowed = self._borrowed, None

@@ -21,8 +21,9 @@ from .protocol import (
     make_timeout_error,
 )
 
-# The maximum delay before reconnecting. The last attempt to acquire a lock has a timeout of only
-# 0.1 s, so the delay must be shorter than that to leave time to reconnect.
+# The maximum delay before reconnecting. When `wait_timeout` elapses, the client makes one last
+# attempt to acquire the lock, with a timeout of 0.1 s. The delay must be shorter than 0.1 s so that
+# this attempt has time to reconnect.
 _MAX_RECONNECT_DELAY_S: Final = 0.05
 CLUSTER_NODE_MESSAGE: Final = (
     "this server is a Redis Cluster node; use a redis+cluster:// URL or a RedisCluster client"
@@ -81,9 +82,10 @@ class ConnectionRouter(Protocol):
         """Raise redis-py's `ConnectionError` if `borrowed` no longer leads to the primary."""
 
     async def get_pubsub_source(self, timeout: float, node_name: str = "") -> ConnectionSource:
-        """Return the source of the Pub/Sub connection. This is called for each new subscription.
+        """Return the `ConnectionSource` from which to get a Pub/Sub connection.
 
-        On a cluster, `node_name` selects the node. The default is any primary.
+        This method is called for each new subscription. On a cluster, `node_name` selects the
+        node. The default is any primary.
 
         If there is a single primary, the router must open the connection for requests before the
         one for Pub/Sub. In the opposite order, a failover between the two steps would leave the
@@ -182,11 +184,11 @@ class PrimaryRouter:
     async def _connect(self) -> BaseException | None:
         """Open the multiplexer's connection, and return the error if that fails.
 
-        This method runs in a task that all callers share. They may all stop waiting before the task
-        ends, so raising the error could make asyncio log "Task exception was never retrieved".
+        This method runs in one task that all callers share, and it backs off first if the previous
+        attempt failed. Even thousands of callers therefore cannot flood a restarting server.
 
-        If the previous attempt failed, this method backs off before it connects. The callers all
-        wait for that one attempt, so thousands of waiters cannot flood a restarting server.
+        The error is returned because all callers may stop waiting before the task ends. If the task
+        then raised the error, asyncio would log "Task exception was never retrieved".
         """
         try:
             if self._failure_count:

@@ -5,10 +5,10 @@ takes about 10 s after a planned failover. During a network partition, it is del
 partition ends. redis-py does not notice the failover, because it queries the Sentinels only when it
 connects.
 
-This module therefore asks the Sentinels for the primary's address regularly. The client accepts a
-reply from a Redis server only if a recent check did not report a different server as the primary.
-A check is recent if it started at most `_MAX_CHECK_AGE_S` seconds before the reply arrived. If no
-Sentinel responds, the client keeps using the last known primary.
+This module therefore asks the Sentinels for the primary's address regularly. Before the client
+accepts a reply from a Redis server, it needs a check that started at most `_MAX_CHECK_AGE_S`
+seconds before the reply arrived. If that check finds that another server is the primary, the client
+rejects the reply. If no Sentinel responds, the client keeps using the last known primary.
 
 The `failover_grace` option uses the stricter rule in `MajorityMonitor` instead.
 """
@@ -59,8 +59,8 @@ _TICK_S: Final = 0.02
 # grace_marker.lua.
 _MAX_CHECK_AGE_S: Final = 1.75
 # How long to remember which primary a Sentinel reported, after that Sentinel becomes unreachable.
-# When most Sentinels are unreachable, the remaining ones may report an outdated primary, so the
-# client also considers the remembered reports.
+# If most Sentinels are unreachable, the rest may have missed a failover and still report the old
+# primary. The remembered reports keep the client from switching back to that server.
 _REPORT_TTL_S: Final = 60.0
 _PRIMARY_REPLACED_MESSAGE: Final = "the Sentinels reported a new primary"
 
@@ -112,8 +112,8 @@ class SentinelMonitor:
     """Tracks the primary of one service by querying all its Sentinels concurrently.
 
     To check which server is the primary, the monitor sends a query to every Sentinel. Only one
-    check runs at a time, and each Sentinel has at most one query in progress. If a query is
-    answered after the check has ended, the monitor still uses the answer.
+    check runs at a time. If a Sentinel replies after the check has ended, the monitor still uses
+    the reply. The next check does not query that Sentinel until the earlier query has ended.
 
     A query normally times out after `_QUERY_TIMEOUT_S`. If no primary is known yet or the previous
     query to that Sentinel failed, the query probably has to open a connection, so its timeout is
@@ -252,9 +252,9 @@ class SentinelMonitor:
         return True
 
     async def _query_sentinel(self, sentinel: Redis) -> None:
-        # A slow query is repeated on a second connection, which is closed if the first one replies
-        # sooner. The pool would give that closed connection to the next query, which would have to
-        # reconnect and so be slow too. Use an open connection instead.
+        # The pool may contain a closed connection, left over from an earlier attempt that was
+        # abandoned. Reconnecting would slow this query down, so make the pool return its open
+        # connections first.
         prefer_open_connections(sentinel.connection_pool)
         try:
             if self.address is None or sentinel in self._errors:
@@ -295,9 +295,9 @@ class SentinelMonitor:
         # redis-py does not return the address of a primary that is marked as down, so the client
         # would never learn of the failover. Clear the two "down" flags to get the address anyway.
         state |= {"is_sdown": False, "is_odown": False}
-        # Let redis-py's `discover_master` read the address from `state`, through a stub Sentinel.
-        # That method applies the `min_other_sentinels` and `force_master_ip` options, and a user's
-        # subclass may override it to translate addresses.
+        # Get the address from redis-py's `discover_master`, because that method applies the
+        # `min_other_sentinels` and `force_master_ip` options, and a user's subclass may override it
+        # to translate addresses. Give it a stub Sentinel that replies with `state`.
         manager: Any = copy.copy(self._manager)
         manager.sentinels = [_SentinelStub({self._service: state})]
         host, port = await manager.discover_master(self._service)
@@ -327,8 +327,9 @@ class SentinelMonitor:
         If a majority of the Sentinels has just responded, also discard the reports of the Sentinels
         whose last query failed.
 
-        Old reports must be discarded because configuration epochs restart at zero when a service is
-        recreated. An old report with a high epoch would otherwise override the new reports forever.
+        The client prefers the report with the highest configuration epoch. Epochs restart at zero
+        when a Sentinel service is recreated, so keeping an old report could make the client ignore
+        the new reports forever.
         """
         has_majority = self._has_majority_reported(since=started_at)
         self._reports = {
@@ -364,8 +365,8 @@ class MajorityMonitor(SentinelMonitor):
 
     def __init__(self, manager: Sentinel, service: str, connect_timeout: float) -> None:
         super().__init__(manager, service, connect_timeout)
-        # The last time that a majority of the Sentinels agreed on the primary. Each Sentinel is
-        # queried separately, so this is the send time of the oldest query in that majority.
+        # The last time that a majority of the Sentinels agreed on the primary. They are queried at
+        # different times, so use the time at which the first Sentinel in that majority was queried.
         self._confirmed_at = -math.inf
         self._required_votes = len(manager.sentinels) // 2 + 1
         self._connection_epochs: weakref.WeakKeyDictionary[Connection, int | None] = (
@@ -430,7 +431,7 @@ class MajorityMonitor(SentinelMonitor):
                 self._confirmed_at = report.requested_at
 
     def _warn_if_all_unreachable(self) -> None:
-        """Do nothing. With this monitor, requests raise an error if no Sentinel responds."""
+        """Skip the warning, because requests already raise an error if no Sentinel responds."""
 
 
 class SentinelConnectionSource:
@@ -463,9 +464,9 @@ class SentinelConnectionSource:
 class SentinelMultiplexer(Multiplexer):
     """A shared connection that polls the Sentinels, and closes if they report a new primary.
 
-    While the event loop is blocked, polling stops, so a failover could go unnoticed. If a reply
-    arrives from Redis and the last poll is too old, the connection therefore polls the Sentinels
-    again before it delivers the reply.
+    Polling stops while the event loop is blocked, so the connection could miss a failover and
+    receive replies from a former primary. If the last poll is not recent, the connection holds back
+    replies until the Sentinels confirm that the server is still the primary.
     """
 
     def __init__(
@@ -565,7 +566,7 @@ class SentinelRouter(PrimaryRouter):
 
 
 class MajoritySentinelRouter(SentinelRouter):
-    """The router for Sentinel with the `failover_grace` option."""
+    """The router for `failover_grace`. A majority of the Sentinels must agree on the primary."""
 
     _monitor_class = MajorityMonitor
 
@@ -587,8 +588,8 @@ _monitors: Final[weakref.WeakKeyDictionary[object, SentinelMonitor]] = weakref.W
 async def borrow_primary_connection(client: Redis) -> AsyncIterator[Connection]:
     """Borrow a connection to the current primary, querying the Sentinels on demand.
 
-    Use this function in classes that have no `aclose` method. Such a class cannot poll the
-    Sentinels in a background task, because nothing would stop the task.
+    This function does not poll the Sentinels in the background. Use it in classes that have no
+    `aclose` method, and so would have no way to stop a polling task.
 
     Raises:
         redis.ConnectionError: The primary is unreachable, or was replaced before the block ended.

@@ -85,8 +85,9 @@ class ShardSubscriber(Subscriber):
         if channel in self._wanted:
             self._wanted[channel] = self._wanted.pop(channel)
             return
-        # Do not subscribe again before the server has confirmed an earlier SUNSUBSCRIBE. That
-        # confirmation would be mistaken for the end of the new subscription.
+        # The server sends the same message when it confirms an SUNSUBSCRIBE as when it ends a
+        # subscription on its own. Do not resubscribe while a confirmation is pending, or the
+        # client would conclude that the server had ended the new subscription.
         if channel in self._leaving or clock.now() < self._retry_at:
             return
         if len(self._wanted) >= MAX_CHANNELS:

@@ -128,7 +128,7 @@ async def _collect_permissions_and_latency(probe: ProbeConnection) -> None:
 
 
 def classify_error(error: BaseException, *, has_responded: bool) -> tuple[FailureReason, str]:
-    """Return the finding ID and the message for a redis-py error that stopped the checks."""
+    """Return the failure reason and message for a redis-py error that stopped the checks."""
     message = format_server_error(error)
     if isinstance(error, BusyLoadingError):
         return "loading", message
@@ -154,14 +154,14 @@ def classify_error(error: BaseException, *, has_responded: bool) -> tuple[Failur
 
 
 async def _log_in_and_ping(probe: ProbeConnection) -> None:
-    """Log in and ping the server. A permission error from PING is ignored."""
+    """Log in and ping the server. Any reply to PING except a BUSY error counts as success."""
     await probe.log_in()
     try:
         await probe.redis.execute_command("PING")  # type: ignore[no-untyped-call]
     except ResponseError as error:
         if str(error).startswith("BUSY "):
             raise
-        # The user is not allowed to run PING. Ignore that, because locks do not need PING.
+        # Ignore other errors, such as a missing permission, because locks do not need PING.
     probe.has_responded = True
 
 

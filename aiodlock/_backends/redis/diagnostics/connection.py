@@ -24,7 +24,8 @@ PROBE_TIMEOUT_S: Final = 15.0
 """The time limit for checking one server.
 
 No command is started after this time. A command that is already running can exceed the limit by up
-to `request_timeout`. If the URL sets a connect timeout, `ProbeConnection` extends both limits.
+to `request_timeout`. If the URL sets a connect timeout, `ProbeConnection` increases both this limit
+and the timeout of each command, to allow time for connecting.
 """
 # The checks open one connection to test the login, one for commands and one for Pub/Sub.
 _CONNECTION_COUNT: Final = 3
@@ -45,8 +46,8 @@ class ProbeConnection:
         self.config = config
         self.facts = facts
         connect_timeout = url.connect_timeout or 0
-        # A proxy can accept a connection at once and delay the first reply, so the connect timeout
-        # must also apply to replies.
+        # A proxy may accept a connection before it has connected to the server. The time spent
+        # connecting then delays the first reply, so add the connect timeout to the reply timeout.
         self.reply_timeout = config.request_timeout + connect_timeout
         self.time_limit = PROBE_TIMEOUT_S + _CONNECTION_COUNT * connect_timeout
         # Use a separate connection for Pub/Sub, as a lock client does.
@@ -68,9 +69,9 @@ class ProbeConnection:
     async def log_in(self) -> None:
         """Check that a lock client could log in, then open the connection for the diagnostics.
 
-        The second login can fail even though the first succeeded. The diagnostic connection always
-        uses the RESP2 protocol, in which sending a password is an error if the server does not
-        require one. In that case, this method reconnects without credentials.
+        The diagnostic connection always uses the RESP2 protocol. With RESP2, a server that does not
+        require a password rejects any login that sends one. So if the lock client can log in but
+        the diagnostic connection cannot, this method reconnects without credentials.
         """
         lock_redis = self._url.create_node_client()
         _set_timeouts(lock_redis, self.reply_timeout)

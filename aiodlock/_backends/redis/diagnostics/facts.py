@@ -50,10 +50,10 @@ class KeyScanResult:
         key_count: The number of keys checked.
         is_complete: Whether all keys under the prefix were checked.
         no_ttl: Lock keys that never expire.
-        wrong_type: Lock keys that hold a value of another type.
+        wrong_type: Lock keys whose Redis data type is not one that aiodlock expects.
         invalid_counters: Fencing counters that do not hold a valid token.
         foreign: Locks written by another library.
-        abandoned_queues: Queues of free locks whose waiters have all expired.
+        abandoned_queues: Wait queues in which every waiter has expired and whose lock is free.
         unrecognized: Keys that do not belong to a lock.
     """
 
@@ -81,7 +81,8 @@ class ServerFacts:
         cluster: The `CLUSTER INFO` fields, for a cluster node.
         replicas: The state and lag of each replica.
         unavailable: The error for each command that could not be used.
-        clock, clock_later: The clock offset at the start and at the end of the checks.
+        clock, clock_later: The offset of the server's clock from the local clock, at the start and
+            at the end of the checks.
         denied: The server's error for each missing ACL rule.
         failed: The errors from required commands that failed for a reason other than permissions.
         write_error: The error from the test write, "" if it succeeded, or None if not attempted.
@@ -119,7 +120,10 @@ class ServerFacts:
     was_discovered: bool = False
 
     def get_number(self, key: str) -> float | None:
-        """Return the number for `key` from `INFO`, `CONFIG GET` or `CLUSTER INFO`, or None."""
+        """Return the value of `key` as a number, or None if it is missing or not numeric.
+
+        The key is looked up in the output of `INFO`, `CONFIG GET` and `CLUSTER INFO`.
+        """
         for source in (self.info, self.config, self.cluster):
             try:
                 return float(source[key])

@@ -28,8 +28,8 @@ _INSPECT_SHA: Final = compute_sha1(_INSPECT_SCRIPT.source)
 # not use the key. The inspect script never reads the fencing counter, but passing the counter's key
 # still tests whether the Redis user may access it.
 _INSPECT_ARGS: Final = ("6", "key", "counter", *["key"] * 4, "0")
-# The number of random keys to try when looking for one that is in a hash slot of the cluster node
-# being checked. This is enough for a cluster of typical size.
+# Each cluster node serves only some keys, so the check tries this many random keys to find one that
+# the node serves. The number is large enough for a cluster of typical size.
 _CANDIDATE_KEY_COUNT: Final = 256
 # The test key has a TTL, so that it expires if the process exits before deleting it.
 _PROBE_KEY_TTL_MS: Final = 5000
@@ -104,7 +104,7 @@ async def _pick_probe_keys(probe: ProbeConnection) -> tuple[LockKeys, bool]:
 def _find_denied_rules(
     commands: list[tuple[str, ...]], replies: list[Any], prefix: str
 ) -> dict[str, str]:
-    """Return the server's error message for each missing ACL rule."""
+    """Map each ACL rule that the user lacks to the error message that the server returned."""
     denied = {}
     for command, reply in zip(commands, replies, strict=True):
         if not isinstance(reply, Exception):

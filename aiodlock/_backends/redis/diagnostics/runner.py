@@ -26,8 +26,9 @@ async def diagnose(
 ) -> Diagnosis:
     """Check all servers concurrently, and return the findings.
 
-    With Sentinel or Redis Cluster, the primaries are looked up first. The checks themselves take at
-    most `PROBE_TIMEOUT_S` plus `request_timeout` seconds, unless a URL sets a connect timeout.
+    With Sentinel or Redis Cluster, the primaries are looked up first. After that, the checks take
+    at most `PROBE_TIMEOUT_S` plus `request_timeout` seconds. They can take longer if a URL sets its
+    own connect timeout.
 
     The checks open their own connections, so that they can report why a login fails.
 
@@ -87,8 +88,9 @@ async def _find_primaries(url: RedisUrl, timeout: float) -> list[Endpoint]:
                 manager, url.service, resolve_connect_timeout(connect_timeout, timeout)
             )
             async with aclosing(monitor):
-                # One check waits only briefly for the Sentinels, but its connection attempts go on
-                # until the connect timeout. If the URL sets that timeout, wait for the attempts.
+                # `resolve_primary` waits only briefly, so it can fail while the client is still
+                # connecting to the Sentinels. If the URL sets a connect timeout, first give the
+                # connections that much time to open.
                 if connect_timeout:
                     await monitor.wait_for_first_report()
                 return [Endpoint(*await monitor.resolve_primary())]

@@ -94,8 +94,8 @@ end
 --
 -- A queue entry lasts at most 6000 ms, so a valid deadline is never more than 6000 ms from now. If
 -- the server's clock was set back, a deadline may exceed that limit. If Redis evicted the `alive`
--- key (KEYS[4]), the deadline is missing. In both cases, set the deadline to 6000 ms from now. A
--- missing deadline defaults to 6001 ms from now, so that one check covers both cases.
+-- key (KEYS[4]), the deadline is missing. The code treats a missing deadline as 6001 ms from now,
+-- which also exceeds the limit. It then resets any deadline over the limit to 6000 ms from now.
 local function first_live_waiter()
   for n = 0, 50 do
     local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]

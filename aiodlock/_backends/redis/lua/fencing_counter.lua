@@ -3,9 +3,9 @@
 
 -- Return the last fencing token, 0 if the counter does not exist, or nil if the counter is invalid.
 --
--- A valid counter is an integer below 9 * 10^15. Lua numbers lose precision above 2^53, so larger
--- tokens could repeat. Tokens follow the server's clock in microseconds, which does not reach the
--- limit until the year 2255.
+-- A valid counter is an integer below 9 * 10^15. This limit is just under 2^53, above which Lua
+-- numbers lose precision and tokens could repeat. Tokens are based on the server's Unix time in
+-- microseconds, so they will not reach the limit until the year 2255.
 local function read_counter()
   local counter = redis.pcall('GET', KEYS[2])
   -- A WRONGTYPE error means that the counter is invalid, so the function returns nil below. Any

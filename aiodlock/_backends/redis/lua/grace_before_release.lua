@@ -15,16 +15,18 @@ do
     return grace_left_ms > 0
   end
 
-  -- The marker is still the first key at this point, so the queue is KEYS[4].
+  -- The queue is KEYS[3] in the main script, but KEYS[4] here. The client puts an extra key for
+  -- grace_term.lua at the front of KEYS, and that key has not been removed yet.
   local queue_key = KEYS[4]
   if redis.call('EXISTS', queue_key) == 0 then
-    -- No one is waiting, so avoid the cost of the check. Only remove its key and its two arguments.
+    -- No one is waiting, so there is no need to check for a grace period. Remove the key and the
+    -- two arguments that were added for grace_term.lua, because the main script does not take them.
     table.remove(KEYS, 1)
     table.remove(ARGV)
     table.remove(ARGV)
   else
     -- The holder must be able to release the lock even if the check fails, for example because the
-    -- user may not run INFO. Treat an error like a grace period.
+    -- user may not run INFO. If the check fails, assume that a grace period is in progress.
     local _, result_or_error = pcall(is_grace_period)
     if result_or_error then
       redis.call('DEL', queue_key)

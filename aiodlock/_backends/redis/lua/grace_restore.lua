@@ -25,7 +25,8 @@ if marker ~= ARGV[4] or time[1] * 1000 + math.floor(time[2] / 1000) >= tonumber(
   return {2}
 end
 -- Refuse if the grace period is over, the lease was revoked, or the holder released the lease while
--- this request was in transit. Such a release leaves the entry "!<owner token>" in KEYS[4].
+-- this request was in transit. The release scripts record such a release by adding the entry
+-- "!<owner token>" to the sorted set at KEYS[4].
 if grace_left_ms <= 0 or redis.call('EXISTS', KEYS[5]) == 1
   or redis.call('ZSCORE', KEYS[4], '!' .. ARGV[1]) then
   return {0}

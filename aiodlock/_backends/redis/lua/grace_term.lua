@@ -9,7 +9,8 @@
 --                       if the client does not use Sentinel
 -- last argument         the client's failover_grace in ms
 --
--- Defines `marker`, `grace_ms`, `window_left_ms` and `grace_left_ms`.
+-- The main script can use the variables `marker`, `grace_ms`, `window_left_ms` (the time until
+-- leases may be extended) and `grace_left_ms` (the time until locks may be acquired).
 
 -- include grace_marker
 
@@ -27,8 +28,9 @@ end
 local marker = redis.call('GET', marker_key)
 local marker_id, epoch, grace_ms = parse_marker(marker)
 -- Sentinel can fail over to a replica and back again so quickly that the original primary is never
--- told to become a replica. That server then keeps its replication ID. To detect this case, also
--- compare Sentinel's configuration epoch, which changes with every failover.
+-- told to become a replica. Its replication ID then stays the same and does not reveal the
+-- failover. To detect this case, also check Sentinel's configuration epoch, which changes with
+-- every failover.
 if marker_id ~= replication_id or (client_epoch ~= '' and client_epoch ~= epoch) then
   local time = redis.call('TIME')
   epoch, grace_ms = client_epoch, client_grace_ms

@@ -1,8 +1,9 @@
 -- Replace the lock's value with a ticket, which is a value that lets another process take over the
 -- lease (see adopt.lua).
 --
--- Anyone who knows the ticket can take over the lease, so the ticket must be secret. Other clients
--- may have seen the old owner token in a Pub/Sub notification, so the ticket contains a new one.
+-- Anyone who knows the ticket can take over the lease, so the ticket must be secret. It contains a
+-- new owner token, because other clients may have seen the old one in a Pub/Sub notification. The
+-- "0" before the fencing token distinguishes a ticket from a lease value.
 --
 -- KEYS[1]  lock (string)
 -- ARGV[1]  lease value: "<owner token>/<fencing token>"

@@ -2,10 +2,10 @@
 -- afterwards, hand the lock off to the next waiter.
 --
 -- KEYS[1..4]  lock, fence, queue and alive, as in acquire.lua
--- ARGV[1]     owner token, or the value of a lock that another library wrote, as inspect.lua
---             returns it
--- ARGV[2]     1 to leave a tombstone, else 0. For 60 s, the tombstone makes the server reject
---             acquire requests with this owner token that arrive late.
+-- ARGV[1]     owner token. If another library holds the lock, pass the lock value that inspect.lua
+--             returned instead.
+-- ARGV[2]     1 to leave a tombstone, else 0. A tombstone is a marker that lasts 60 s. If a delayed
+--             acquire request with this owner token arrives in that time, the server rejects it.
 -- ARGV[3]     channel prefix
 -- ARGV[4]     the caller's client ID. If the lock is handed off to a waiter of the same client, the
 --             client learns this from the reply, so no message is published.
@@ -64,8 +64,8 @@ if ARGV[2] == '1' then
   end
 end
 -- Stop here if another owner holds the lock or the lock key has the wrong type. If the lock is
--- free, go on to hand it off even though the caller did not hold it. The caller may have just left
--- the front of the queue, which makes it the next waiter's turn.
+-- free, continue: the caller may have been the first waiter in the queue. Now that the caller has
+-- left the queue, the lock must be handed off to the next waiter.
 if not is_owned and (value or type_error) then
   return type_error or {0, value}
 end
@@ -75,8 +75,8 @@ local last_fencing_token = read_counter()
 -- include publish
 
 -- Hand the lock off to the first waiter that has not expired. A long script would block the server,
--- so check at most 50 waiters. A queue entry normally expires within 6000 ms. If an entry has no
--- deadline or a later one, treat it as expiring 6000 ms from now.
+-- so check at most 50 waiters. A waiter's deadline is normally at most 6000 ms away. If the
+-- deadline is missing or is further away than that, use 6000 ms from now instead.
 for _ = 1, 50 do
   local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]
   -- If the fencing counter holds invalid data, no fencing token can be issued, so leave the lock

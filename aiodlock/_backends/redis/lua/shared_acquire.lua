@@ -24,9 +24,10 @@
 --       Not acquired. The tokens and the remaining time are those of the holder that expires first.
 --       The position is 0 for the first waiter and -1 if the caller is not queued.
 --   {0, "", -2, queue position, number of waiters}
---       Not acquired yet. The script reached its limit on holders or waiters per call. Poll again.
+--       Not acquired yet. There were too many waiters or expired holders to process in one call, so
+--       the script stopped early. Poll again.
 --   {-1}
---       The acquisition was already released (it has a tombstone).
+--       The request arrived late: this owner token has already been marked as released.
 --   WRONGTYPE error
 --       The name is in use as another type of lock, its key holds other data, or the fencing
 --       counter is invalid.
@@ -132,11 +133,10 @@ if first_waiter and not own_fencing_str and not is_truncated
   return wrong_type_error()
 end
 
--- The `alive` set stores each waiter's expiry time, and must not grow forever. Check up to 50 of
--- its expired entries, and remove the ones that are not in the queue. Such entries are old
--- tombstones (markers of released acquisitions), or are left over from a queue that Redis evicted.
--- An expired waiter that is still in the queue may just be slow, so that waiter is not removed
--- until it reaches the front of the queue.
+-- The `alive` set (KEYS[4]) stores expiry times for waiters and for tombstones, which mark released
+-- acquisitions. To keep the set from growing forever, check up to 50 expired entries and remove
+-- those that are not in the queue (KEYS[3]). An expired waiter that is still in the queue may just
+-- be slow, so it is kept until it reaches the front.
 for _, member in ipairs(redis.call('ZRANGEBYSCORE', KEYS[4], '-inf', now_ms, 'LIMIT', 0, 50)) do
   if not redis.call('ZSCORE', KEYS[3], member) then
     redis.call('ZREM', KEYS[4], member)

@@ -45,8 +45,8 @@ end
 
 local holder_count = redis.call('ZCARD', KEYS[1])
 if holder_count == 0 then
-  -- The lock has no holders, so `grants` (the holders' fencing tokens) should be empty too. Delete
-  -- it, because old entries remain there if Redis evicted the lock key.
+  -- KEYS[5] stores the holders' fencing tokens. If Redis evicted the lock key, KEYS[5] may still
+  -- contain the tokens of former holders, so delete it.
   redis.call('DEL', KEYS[5])
 end
 
@@ -70,12 +70,12 @@ end
 -- Holders of a semaphore may disagree about its number of permits, and the lowest number applies.
 -- Reading every holder to find the lowest number is slow if there are many holders. A semaphore
 -- with more than 10 holders therefore caches which holder has the lowest number. The cache is an
--- entry in `grants` that consists of "<" followed by that holder's owner token.
+-- entry in the sorted set KEYS[5], and consists of "<" followed by that holder's owner token.
 --
 -- The cache entry can become outdated, for example if another version of this script adds a holder
--- but does not update the entry. To detect this, the entry's score records the last fencing token
--- at the time of writing, as a negative number. If any holder has a larger fencing token, the entry
--- is ignored.
+-- but does not update the entry. To detect this, the entry's score stores the latest fencing token,
+-- negated so that the entry sorts first. A holder with a larger token must have been added after
+-- the entry was written, so the entry is then ignored.
 local cache_entry = is_semaphore and holder_count > 10
   and redis.call('ZRANGE', KEYS[5], 0, 0, 'WITHSCORES') or {}
 local uses_cache = cache_entry[1] and tonumber(cache_entry[2]) < 0
@@ -135,10 +135,9 @@ end
 
 -- Return the time in ms at which the waiter's queue entry expires.
 --
--- A queue entry lasts at most 6000 ms. However, its stored deadline can be further away than that
--- if the server's clock was set back. The deadline can also be missing, if Redis evicted the key
--- that stores the deadlines. In both cases, reset it to 6000 ms from now. A missing deadline
--- defaults to 6001 ms from now, so that one check covers both cases.
+-- The stored deadline is normally at most 6000 ms from now, but it can be later if the server's
+-- clock was set back. In that case, reset it to 6000 ms from now. The deadline can also be missing,
+-- if Redis evicted its key. Treat a missing deadline as 6001 ms from now, so that it is reset too.
 local function get_waiter_deadline(member)
   local deadline_ms = tonumber(redis.call('ZSCORE', KEYS[4], member) or now_ms + 6001)
   if deadline_ms > now_ms + 6000 then
@@ -188,9 +187,9 @@ local function admit_waiters()
   is_truncated = true
 end
 
--- If this call stopped early to avoid blocking the server, the rest of the queue is processed only
--- when a waiter polls. Wake one waiter so that a poll happens at once. Choose the newest waiter,
--- which is the least likely to have crashed.
+-- To avoid blocking the server, this script may stop before it has processed the whole queue. In
+-- that case, wake one waiter, so that it polls at once and runs the script again. Choose the newest
+-- waiter, which is the least likely to have crashed.
 local function wake_newest_if_truncated()
   local newest = is_truncated and redis.call('ZRANGE', KEYS[3], -1, -1)[1]
   if newest then
@@ -208,8 +207,8 @@ local function commit_grants()
     for _, old_entry in ipairs(redis.call('ZRANGEBYSCORE', KEYS[5], '-inf', '(0')) do
       redis.call('ZREM', KEYS[5], old_entry)
     end
-    -- A server that is out of memory can reject ZADD. Use pcall to ignore that error, because this
-    -- entry is only a cache of the limit on the number of holders.
+    -- A server that is out of memory can reject ZADD. Use pcall to ignore that error. This entry
+    -- only caches the semaphore's number of permits, which can be recomputed from the holders.
     redis.pcall('ZADD', KEYS[5], string.format('%.0f', -last_fencing_token), '<' .. strictest)
   end
   if max_ttl_ms == 0 then

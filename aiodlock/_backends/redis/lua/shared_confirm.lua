@@ -28,9 +28,9 @@ if not expires_at_ms or tonumber(expires_at_ms) <= now_ms or not stored_fencing_
   return {0}
 end
 
--- The lease must be extended even if the server is out of memory, when Redis normally rejects SET
--- and ZADD. Redis skips its memory check once a script has run a write command, so first run a ZREM
--- that removes nothing.
+-- When Redis is out of memory, it rejects SET and ZADD unless the script has already run a write
+-- command. ZREM is a write command that Redis still allows. Run a ZREM that removes nothing, so
+-- that the lease can be extended even if the server is out of memory.
 redis.call('ZREM', KEYS[1], '')
 if ARGV[3] ~= '0' then
   -- Fencing tokens must never decrease, so overwrite the counter only if the quorum's token is

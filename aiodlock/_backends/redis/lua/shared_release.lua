@@ -25,8 +25,8 @@ if ARGV[2] == '0' and redis.call('EXISTS', KEYS[3], KEYS[4]) == 0 then
   return {removed}
 end
 
--- ZSCORE fails if the lock key has the wrong Redis type. Use pcall to catch the error, because the
--- caller must still be removed from the queue.
+-- ZSCORE fails if the lock key has the wrong Redis type. Use pcall so that the script continues,
+-- because the caller may be a waiter that needs to be removed from the queue.
 local expires_at_ms = redis.pcall('ZSCORE', KEYS[1], token)
 local was_owned = type(expires_at_ms) == 'string' and 1 or 0
 
@@ -59,8 +59,8 @@ if ARGV[2] == '1' then
     redis.call('PEXPIRE', KEYS[4], 60000)
   end
 end
--- If the lock key has the wrong Redis type, the code below ends the script with an error. The
--- caller has already been removed from the queue, so the error cannot leave a queue entry behind.
+-- The code below fails if the lock key has the wrong Redis type. It must therefore run after the
+-- caller has been removed from the queue, or the failure would leave the queue entry behind.
 if ARGV[2] ~= 'r' then
   redis.call('ZREM', KEYS[1], token)
   redis.call('ZREM', KEYS[5], token, '+' .. token)

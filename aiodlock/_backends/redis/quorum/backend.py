@@ -74,8 +74,8 @@ _NodeReply: TypeAlias = "list[Any] | LockError | TransientError"
 
 # How long `inspect` waits before querying the nodes again if their replies were inconclusive.
 _RETRY_DELAY_S: Final = 0.05
-# A voting round normally uses half of the remaining timeout, to leave time for a retry. If the
-# remaining timeout is shorter than this, the round uses all of it.
+# A voting round normally uses half of the remaining timeout, to leave time for a retry. If fewer
+# than this many seconds remain, the round uses all of the remaining time.
 _MIN_SPLIT_TIMEOUT_S: Final = 0.3
 # With fencing, an acquisition sends a second round of requests to store the fencing token. That
 # round gets at least this much time, even if the first round used up the whole timeout.
@@ -95,9 +95,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     """
 
     max_extend_batch = 1
-    # These limits are lower than for a single Redis server, because each attempt sends up to three
-    # requests to every node. Redlock also has no queue, so waiters compete by retrying. Allowing
-    # more waiters per lock would only cause more attempts to collide and fail.
+    # Both limits are lower than for a single Redis server. `requests` is lower because each attempt
+    # sends up to three requests to every node. `waiters_per_lock` is lower because Redlock has no
+    # queue: waiters compete by retrying, so more waiters would only cause more collisions.
     acquire_limits = AcquireLimits(requests=64, waiters_per_lock=16)
 
     def __init__(
@@ -209,8 +209,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     ) -> float | NotOwned | LockError | TransientError:
         """Extend the lease on a majority of the nodes, then restore it on nodes that lost it.
 
-        Restored nodes do not count toward the majority until the next extension. If the extension
-        fails, nothing is restored, because another client may have held the lock in the meantime.
+        Only nodes that still have the lease count toward the majority. Without a majority, the
+        lease is not restored, because another client may have held the lock in the meantime.
         """
         contender = lease.acquisition.get_backend_state()
         if self._duplicate_node_message:
@@ -260,8 +260,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     ) -> ReleaseResult:
         """Release on every node that may have the lease, without waiting for slow nodes.
 
-        `timeout` limits only how long this method waits. The request to each node can keep running
-        for the full request timeout.
+        This method waits for at most `timeout` seconds. Unanswered requests then continue in the
+        background until they finish or reach the client's `request_timeout`.
         """
         was_released, contender.is_released = contender.is_released, True
         make_call = get_release_call_factory(
@@ -365,7 +365,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         """Diagnose all nodes concurrently, which takes at most 15 s plus one request timeout.
 
         If a node is too slow to finish in that time, return the results collected so far. The
-        `timeout` argument is ignored, because enforcing it would raise an error and discard them.
+        `timeout` argument is ignored, because raising a timeout error would lose those results.
         """
         from ..diagnostics.runner import diagnose
 
@@ -445,8 +445,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
 
         Return the lease's new deadline, or `NotOwned` if too few nodes still have the lease.
 
-        A slow node may report the lease as missing after a majority has already extended it. If
-        `repair` is true, restore the lease on that node immediately.
+        After a majority has extended the lease, a slower node may reply that it does not have the
+        lease. If `repair` is true, the lease is restored on that node as soon as its reply arrives.
         """
         sent_at = clock.now()
         round_: VotingRound[int | str | None] = VotingRound(len(self._nodes), timeout)
@@ -568,7 +568,8 @@ _NO_REPLY: Final = object()
 async def _retry_round(run_round: Callable[..., Awaitable[_T]], timeout: float) -> _T:
     """Call `run_round`, and retry after transient errors for up to `timeout` seconds.
 
-    Each attempt normally gets half of the remaining time, to leave time for a retry.
+    Each attempt gets half of the remaining time, so that a retry is still possible. If less than
+    `_MIN_SPLIT_TIMEOUT_S` remains, the attempt gets all of the remaining time.
     """
     return await retry_request(
         lambda remaining: run_round(

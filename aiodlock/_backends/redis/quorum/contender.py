@@ -44,11 +44,10 @@ class NodeAcquisitionState:
         )
 
     def cancel_acquire(self) -> None:
-        """Cancel the acquire request, so that it cannot be sent after the release.
+        """Cancel the acquire request, so that it is not sent after the lock has been released.
 
-        A request that was already sent may still reach the server. If the server answers it with a
-        NOSCRIPT error, the client would normally send it again with the script's source. Cancelling
-        prevents that too.
+        A request that was already sent may still reach the server. However, the client will not
+        resend it, as it normally does after a NOSCRIPT error.
         """
         if self.is_acquire_unsent:
             self.needs_release = False

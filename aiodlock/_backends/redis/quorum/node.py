@@ -57,9 +57,9 @@ class QuorumNode:
             channel=channel,
             request_timeout=request_timeout,
             on_publish_denied=noop,  # Redlock sends no notifications, so it does not need PUBLISH.
-            # The executor tests its permissions before it first uses a node, and normally retries
-            # the test if the node is read-only or out of memory. In a quorum, such a node should
-            # count as failed immediately, so run the test without retries.
+            # Before the first acquisition, the executor checks the Redis user's permissions. It
+            # normally retries the check if the node is read-only or out of memory. A quorum can
+            # use its other nodes instead, so let this node fail without retries.
             probe_once=True,
         )
         # The start time and future of each unanswered request, oldest first.
