@@ -17,7 +17,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import Backoff, Lease, LockClient, WrongLockTypeError
+from aiodlock import Backoff, Lease, LockClient, NotAllowedError, WrongLockTypeError
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.cancellation import cancel_at_every_step
@@ -221,6 +221,25 @@ async def test_change_to_a_sparser_schedule_with_a_long_grace_repeats_no_tick(
         service.start("0 3 1 * *", grace=3 * 86_400)
     await asyncio.sleep(60)
     assert service.ticks == ["03:00"]
+
+
+async def test_instance_that_cannot_renew_a_record_does_not_block_the_others(
+    service: CronService, locks: LockClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With a long grace, a new instance writes the last record again. The server denies that."""
+    write = TickRecords.write
+
+    async def write_or_deny(records: Any, backend: Any, *args: Any, **options: Any) -> None:
+        if locks._runtime is not None and backend is locks._runtime.backend:
+            raise NotAllowedError("denied", name="n")
+        await write(records, backend, *args, **options)
+
+    monkeypatch.setattr(TickRecords, "write", write_or_deny)
+    service.start(EVERY_MINUTE, grace=2 * 86_400)
+    await service.run_until("02:59:40")
+    service.start(EVERY_MINUTE, locks, grace=2 * 86_400, ttl=5)
+    await service.run_until("03:01:30")
+    assert service.ticks == ["02:59", "03:00", "03:01"]
 
 
 @pytest.mark.parametrize(("grace", "expected"), [(60, ["03:00"]), (20, [])])

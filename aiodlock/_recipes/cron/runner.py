@@ -91,8 +91,9 @@ class CronRunner(JobRunner):
         self._warned_tick: int | None = None
         # The scheduled time of the last run that this instance started.
         self._current_tick: int | None = None
-        # The POSIX timestamp after which it is too late to retry the current run.
-        self._retry_until = math.inf
+        # The POSIX timestamp after which it is too late to retry the current run. There is nothing
+        # to retry until this instance has started a run.
+        self._retry_until = -math.inf
 
     def _find_starting_point(self, now: float) -> float:
         """Return the timestamp after which a newly started job should look for scheduled runs.
