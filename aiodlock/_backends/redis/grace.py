@@ -194,6 +194,10 @@ class GraceBackend(RedisBackend):
                 acquisition, ttl_ms=ttl_ms, waiter_ttl_ms=waiter_ttl_ms, timeout=timeout
             )
         except TransientError as error:
+            if isinstance(error.__cause__, ClusterCrossSlotError):
+                # Redis Cluster rejected the script without running it, so there is nothing to
+                # release. A release request would be rejected too.
+                acquisition.needs_release = False
             result = self._convert_to_refusal(error, acquisition.name)
         if not self._has_compared_settings:
             self._has_compared_settings = True

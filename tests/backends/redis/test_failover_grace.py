@@ -23,16 +23,17 @@ from aiodlock import (
     UnsupportedFeatureError,
     sync,
 )
-from aiodlock.testing import LockServer
+from aiodlock.testing import LockServer, lock_server
 from tests.backends.redis.test_sentinel_failover import SentinelDeployment
 from tests.conftest import MakeClient
 from tests.support.cli_runner import CliRunner
 from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
 from tests.support.internals import _grace, _keys
+from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.grace_model import GraceRedisModel
 from tests.support.redis.model import ServerError
-from tests.support.servers.redis import MINIMAL_PERMISSIONS, create_acl_user
+from tests.support.servers.redis import MINIMAL_PERMISSIONS, create_acl_user, execute_command
 from tests.support.virtual.loop import VirtualLoop
 
 GRACE_S = 9.0
@@ -624,6 +625,23 @@ async def test_commands_report_the_grace_period_and_record_a_break(
     assert "failover_grace=600" in report
     assert "no locks are granted for another" in report
     assert (await cli("run", "--failover-grace", "5", "--ttl", "6", "a", "--", "true")).code == 64
+
+
+@pytest.mark.deep
+async def test_cluster_node_rejects_the_option_without_a_failed_cleanup(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with lock_server("--cluster-enabled", "yes") as server:
+        await execute_command(server, "CLUSTER", "ADDSLOTS", *range(16384))
+
+        async def is_healthy() -> bool:
+            return "cluster_state:ok" in str(await execute_command(server, "CLUSTER", "INFO"))
+
+        await wait_until(is_healthy)
+        async with LockClient.from_url(server.url, failover_grace=5) as locks:
+            with pytest.raises(NotAllowedError, match="Redis Cluster"):
+                await locks.lock("a").acquire()
+    assert "cancelling the acquisition" not in caplog.text
 
 
 @pytest.mark.deep
