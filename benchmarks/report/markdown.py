@@ -48,7 +48,7 @@ COLUMNS: Final[dict[str, str]] = {
     "calls": "Redis commands per cycle, including those inside scripts",
     "client_cpu_s_per_s": "Client CPU usage (cores)",
     "server_cpu_s_per_s": "Server CPU usage (cores)",
-    "sent_per_s": "Requests per second, per waiter or held lock",
+    "sent_per_s": "Requests per second from each waiter",
     "lag_p99_ms": "p99 event loop lag (ms)",
     "lag_max_ms": "Maximum event loop lag (ms)",
     "lag_max_no_gc_ms": "Maximum event loop lag excluding GC (ms)",
@@ -63,6 +63,7 @@ COLUMNS: Final[dict[str, str]] = {
     "errors": "Errors",
 }
 """Column headings by metric, in display order. Tables omit metrics that were not measured."""
+LEASE_COLUMNS: Final = {**COLUMNS, "sent_per_s": "Requests per second for each held lock"}
 NODE_COLUMNS: Final = {
     "server_cpu_us": "Server CPU time per cycle (µs)",
     "evalsha": "Lua script calls per cycle",
@@ -77,7 +78,6 @@ THRESHOLD_LABELS: Final = {
     "client_cpu_us": "Client CPU per cycle",
     "cycle_ms": "Cycle time",
     "handoff_median_ms": "Hand-off latency",
-    "sent_per_s": "Requests per second, per waiter",
 }
 
 
@@ -260,7 +260,8 @@ def _render_scenario(results: BenchmarkResults, scenario: str) -> Iterator[str]:
         if any(metric in _get_metric_names(results, scenario, client) for client in measured)
     ]
     if measured:
-        header = ("Client", *(COLUMNS[column] for column in columns))
+        headings = LEASE_COLUMNS if scenario.startswith("leases") else COLUMNS
+        header = ("Client", *(headings[column] for column in columns))
         yield format_table(
             header, (_format_client_cells(results, scenario, name, columns) for name in measured)
         )
