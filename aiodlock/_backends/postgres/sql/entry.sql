@@ -14,16 +14,17 @@
 --             5. A duration in milliseconds, such as the TTL of the lease.
 --             6. The TTL of the caller's queue entry or tombstone, in milliseconds.
 --             7. An extra argument, whose meaning depends on the operation.
--- _skips    Controls what happens if another transaction has locked a row that an operation needs.
+-- _skip_locked
+--           Controls what happens if another transaction has locked a row that an operation needs.
 --           If false, the whole batch fails after waiting for 200 ms. If true, only that operation
 --           is skipped, and its reply is ["blocked"].
--- _answers  Output. A JSON array with one reply per operation, followed by one more item that maps
---           lock names to the cached results of `once` calls.
+-- _output   A JSON array with one reply per operation, followed by one more item that maps lock
+--           names to the cached results of `once` calls.
 CREATE OR REPLACE PROCEDURE aiodlock_v1(
-  _schema text, _calls text[], _skips bool, INOUT _answers json
+  _schema text, _calls text[], _skip_locked bool, INOUT _output json
 ) LANGUAGE plpgsql AS $$
 DECLARE
-  _must_last bool;
+  _must_sync bool;
   _settings text;
 BEGIN
   -- Switch to READ COMMITTED, because each statement must see the changes that other transactions
@@ -41,11 +42,11 @@ BEGIN
     || set_config('plan_cache_mode', 'force_generic_plan', true)
     -- Limit how long a statement waits for a row or table lock. Without a limit, a call could take
     -- effect long after the client stopped waiting for the reply.
-    || set_config('lock_timeout', CASE WHEN _skips THEN '2s' ELSE '200ms' END, true)
+    || set_config('lock_timeout', CASE WHEN _skip_locked THEN '2s' ELSE '200ms' END, true)
     || set_config('search_path', _schema || ', pg_temp', true)
     || set_config('client_min_messages', 'error', true);
 
-  SELECT * INTO _answers, _must_last FROM aiodlock_v1_dispatch(_calls, _skips);
+  SELECT * INTO _output, _must_sync FROM aiodlock_v1_dispatch(_calls, _skip_locked);
 
   -- A durable commit waits until the changes are on disk and on any synchronous replica. A batch
   -- that grants a lock needs this, because otherwise a crash could undo the grant while the client
@@ -56,7 +57,7 @@ BEGIN
   -- still wait for that grant to reach the replicas, but PostgreSQL waits only in transactions that
   -- write. The retry always locks a row, which counts as a write, so its commit waits until the
   -- replicas have all earlier writes, including the grant.
-  IF NOT _must_last THEN
+  IF NOT _must_sync THEN
     _settings := set_config('synchronous_commit', 'off', true);
   ELSIF current_setting('synchronous_commit') IN ('off', 'local') THEN
     _settings := set_config('synchronous_commit', 'on', true);
@@ -69,14 +70,14 @@ BEGIN
   COMMIT;
 END $$;
 
--- Run each operation in a batch, and return the replies in _answers. Set _must_last to true if the
+-- Run each operation in a batch, and return the replies in _output. Set _must_sync to true if the
 -- batch's changes must survive a crash. The commit then has to wait for the disk and replicas.
 --
 -- This function is separate from its caller, aiodlock_v1, because it needs a variable of the type
 -- aiodlock_lease. If aiodlock_v1 declared the variable, PostgreSQL would look up the type before
 -- aiodlock_v1 had set the search path.
 CREATE OR REPLACE FUNCTION aiodlock_v1_dispatch(
-  _calls text[], _skips bool, OUT _answers json, OUT _must_last bool
+  _calls text[], _skip_locked bool, OUT _output json, OUT _must_sync bool
 ) LANGUAGE plpgsql AS $$
 DECLARE
   _call text[];
@@ -87,9 +88,9 @@ DECLARE
   _results json;
   _new_name_count int := 0;
 BEGIN
-  _must_last := false;
+  _must_sync := false;
   FOREACH _call SLICE 1 IN ARRAY _calls LOOP
-    IF _skips AND _call[1] NOT IN ('inspect', 'names') THEN
+    IF _skip_locked AND _call[1] NOT IN ('inspect', 'names') THEN
       PERFORM FROM aiodlock_lease WHERE name = _call[2] AND seat = '' FOR NO KEY UPDATE SKIP LOCKED;
       IF NOT FOUND AND EXISTS (SELECT FROM aiodlock_lease WHERE name = _call[2] AND seat = '') THEN
         _replies := _replies || '["blocked"]'::json;
@@ -127,14 +128,14 @@ BEGIN
     ELSIF _call[1] = 'acquire' THEN
       _reply :=
         aiodlock_v1_acquire(_row, _call[3], _call[4], _call[5]::int8, _call[6]::int8, _call[7]);
-      _must_last := _must_last OR _reply->>0 IN ('owned', 'kept') OR _reply->2->0 IS NOT NULL;
+      _must_sync := _must_sync OR _reply->>0 IN ('owned', 'kept') OR _reply->2->0 IS NOT NULL;
       IF _reply->>0 = 'kept' THEN
         _cached_names := _cached_names || _call[2];
       END IF;
     ELSIF _call[1] = 'release' THEN
       _reply :=
         aiodlock_v1_release(_row, _call[3], _call[4], _call[5]::int8, _call[6]::int8, _call[7]);
-      _must_last := _must_last OR _call[5] <> '0' OR _call[6] <> '0' OR _reply->2->0 IS NOT NULL;
+      _must_sync := _must_sync OR _call[5] <> '0' OR _call[6] <> '0' OR _reply->2->0 IS NOT NULL;
     ELSE
       _reply := CASE _call[1]
         WHEN 'extend' THEN aiodlock_v1_extend(_row, _call[3], _call[4], _call[5]::int8)
@@ -147,7 +148,7 @@ BEGIN
         -- Remove the closing brace, because "{job}" would not match "{job:1}", but "{job" does.
         WHEN 'names' THEN aiodlock_v1_names(left(_call[2], -1))
       END;
-      _must_last := true;
+      _must_sync := true;
     END IF;
     _replies := _replies || _reply;
   END LOOP;
@@ -157,7 +158,7 @@ BEGIN
     SELECT json_object_agg(about, result) INTO _results
     FROM aiodlock_note WHERE about = ANY (_cached_names);
   END IF;
-  _answers := to_json(array_append(_replies, _results));
+  _output := to_json(array_append(_replies, _results));
   IF _new_name_count > 0 OR _row.name IS NOT NULL AND random() < 0.02 THEN
     -- To prevent deadlocks, the calls in a batch lock their rows in order of lock name. Deleting
     -- old rows locks them in a different order, so do it only after all the calls have run.
@@ -223,18 +224,18 @@ CREATE OR REPLACE FUNCTION aiodlock_v1_guards() RETURNS TABLE (id int8, pid int)
 $$;
 
 -- Delete the expired records in aiodlock_note, and the locks that have not been used for a minute.
--- To stay fast, one call deletes at most _most records and _most locks.
-CREATE OR REPLACE FUNCTION aiodlock_v1_purge(_most int) RETURNS void LANGUAGE plpgsql AS $$
+-- To stay fast, one call deletes at most _limit records and _limit locks.
+CREATE OR REPLACE FUNCTION aiodlock_v1_purge(_limit int) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   _name text;
   _fence int8;
 BEGIN
   DELETE FROM aiodlock_note WHERE about = ANY (ARRAY(
     SELECT about FROM aiodlock_note WHERE ends < now()
-    ORDER BY ends LIMIT _most FOR UPDATE SKIP LOCKED));
+    ORDER BY ends LIMIT _limit FOR UPDATE SKIP LOCKED));
   FOR _name, _fence IN
     SELECT name, fence FROM aiodlock_lease WHERE purge_at < now()
-    ORDER BY purge_at LIMIT _most FOR NO KEY UPDATE SKIP LOCKED
+    ORDER BY purge_at LIMIT _limit FOR NO KEY UPDATE SKIP LOCKED
   LOOP
     -- Do not delete a lock whose fencing token is about to overflow. A new lock continues
     -- counting from the highest token of any deleted lock, so deleting this one would leave every
@@ -278,8 +279,8 @@ END $$;
 --         ended. Such a transaction prevents anyone from acquiring the lock.
 --   11.   The cached result of a `once` call as [fencing token, seconds left], or null.
 --
--- Items 9 and 10 are empty lists unless _tells_queue is true.
-CREATE OR REPLACE FUNCTION aiodlock_v1_inspect(_name text, _tells_queue bool)
+-- Items 9 and 10 are empty lists unless _with_details is true.
+CREATE OR REPLACE FUNCTION aiodlock_v1_inspect(_name text, _with_details bool)
 RETURNS json LANGUAGE plpgsql AS $$
 BEGIN
   RETURN (
@@ -295,11 +296,11 @@ BEGIN
               left(value, 1024), aiodlock_v1_left_s(ends), seat > '' AND most IS NULL)
             FROM holder ORDER BY ends LIMIT 200),
       ARRAY(SELECT json_build_array(token, -aiodlock_v1_left_s(came), aiodlock_v1_left_s(ends))
-            FROM waiter WHERE _tells_queue ORDER BY place LIMIT 200),
+            FROM waiter WHERE _with_details ORDER BY place LIMIT 200),
       -- An open transaction that called Lease.guard() blocks the lock even after the lease ends.
       -- Finding such transactions requires reading pg_locks, which is slow, so do it only if the
-      -- caller asked for details (_tells_queue).
-      ARRAY(SELECT DISTINCT pid FROM aiodlock_v1_guards() WHERE _tells_queue AND id IN (
+      -- caller asked for details (_with_details).
+      ARRAY(SELECT DISTINCT pid FROM aiodlock_v1_guards() WHERE _with_details AND id IN (
               SELECT aiodlock_v1_guard_id(name, seat) FROM aiodlock_lease
               WHERE name = _name AND ends <= clock_timestamp())
             ORDER BY pid),

@@ -16,10 +16,10 @@
 
 -- Acquire the lock. If it is not available, join its queue or refresh the caller's queue entry.
 --
--- _alive_ms  The TTL of the caller's queue entry. If 0, the caller does not join the queue.
--- _wish      NULL for a normal acquisition. 'result' for a `once` call, which needs the lock only
---            if no result is cached. Any other value is a ticket from Lease.hand_over(), which
---            lets the caller take over the lock from its previous holder.
+-- _waiter_ttl_ms  The TTL of the caller's queue entry. If 0, the caller does not join the queue.
+-- _mode           NULL for a normal acquisition. 'result' for a `once` call, which needs the lock
+--                 only if no result is cached. Any other value is a ticket from Lease.hand_over(),
+--                 which lets the caller take over the lock from its previous holder.
 --
 -- The reply is one of the following:
 --   ["owned", lease value]  The lock was acquired.
@@ -44,7 +44,7 @@
 --   7. The most recently issued fencing token.
 --   8. Whether the blocking lease has expired, but is still protected by Lease.guard().
 CREATE OR REPLACE FUNCTION aiodlock_v1_acquire(
-  _row aiodlock_lease, _token text, _seat text, _ttl_ms int8, _alive_ms int8, _wish text
+  _row aiodlock_lease, _token text, _seat text, _ttl_ms int8, _waiter_ttl_ms int8, _mode text
 ) RETURNS json LANGUAGE plpgsql AS $$
 DECLARE
   _value text;
@@ -62,17 +62,17 @@ BEGIN
       RETURN json_build_array('owned', _value);
     END IF;
   END IF;
-  IF _wish = 'result' THEN
+  IF _mode = 'result' THEN
     PERFORM FROM aiodlock_note WHERE about = _row.name AND ends > clock_timestamp() FOR SHARE;
     IF FOUND THEN
       PERFORM aiodlock_v1_leave(_row.name, _token);
       RETURN '["kept"]';
     END IF;
-  ELSIF _wish IS NOT NULL THEN
-    IF aiodlock_v1_holder(_row) IS DISTINCT FROM _wish THEN
+  ELSIF _mode IS NOT NULL THEN
+    IF aiodlock_v1_holder(_row) IS DISTINCT FROM _mode THEN
       RETURN json_build_array('late', aiodlock_v1_holder(_row));
     END IF;
-    _value := aiodlock_v1_grant(_row.name, _token, aiodlock_v1_after(_ttl_ms), _wish);
+    _value := aiodlock_v1_grant(_row.name, _token, aiodlock_v1_after(_ttl_ms), _mode);
     RETURN json_build_array(CASE WHEN _value IS NULL THEN 'guarded' ELSE 'owned' END, _value);
   END IF;
   IF _row.kind <> aiodlock_v1_kind(_token) THEN
@@ -88,14 +88,14 @@ BEGIN
       RETURN json_build_array('owned', _value);
     END IF;
   END IF;
-  RETURN aiodlock_v1_wait(_row, _token, _ttl_ms, _alive_ms);
+  RETURN aiodlock_v1_wait(_row, _token, _ttl_ms, _waiter_ttl_ms);
 END $$;
 
 -- Handle an acquire request for a lock that already has holders or waiters. Add the caller to the
--- queue (unless _alive_ms is 0), and grant the lock to the caller if its turn has come. The
+-- queue (unless _waiter_ttl_ms is 0), and grant the lock to the caller if its turn has come. The
 -- parameters and replies are described at aiodlock_v1_acquire.
 CREATE OR REPLACE FUNCTION aiodlock_v1_wait(
-  _row aiodlock_lease, _token text, _ttl_ms int8, _alive_ms int8
+  _row aiodlock_lease, _token text, _ttl_ms int8, _waiter_ttl_ms int8
 ) RETURNS json LANGUAGE plpgsql AS $$
 DECLARE
   _first_to_expire aiodlock_lease := _row;
@@ -103,11 +103,11 @@ DECLARE
   _value text;
   _notified text[];
 BEGIN
-  IF _alive_ms > 0 THEN
-    UPDATE aiodlock_waiter SET ends = aiodlock_v1_after(_alive_ms) WHERE token = _token;
+  IF _waiter_ttl_ms > 0 THEN
+    UPDATE aiodlock_waiter SET ends = aiodlock_v1_after(_waiter_ttl_ms) WHERE token = _token;
     IF NOT FOUND THEN
       INSERT INTO aiodlock_waiter (token, name, ends)
-      VALUES (_token, _row.name, aiodlock_v1_after(_alive_ms));
+      VALUES (_token, _row.name, aiodlock_v1_after(_waiter_ttl_ms));
       UPDATE aiodlock_lease SET waiters = waiters + 1 WHERE name = _row.name AND seat = '';
     END IF;
   END IF;
@@ -144,7 +144,7 @@ BEGIN
       THEN aiodlock_v1_left_s(_first_to_expire.ends) ELSE 0.05 END,
     -- The queue position is -1 if the caller is not queued, 0 for the first waiter, and 1 for all
     -- other waiters. Exact positions are not needed, and would be slow to compute for a long queue.
-    CASE WHEN _alive_ms = 0 THEN -1 WHEN _head = _token THEN 0 ELSE 1 END,
+    CASE WHEN _waiter_ttl_ms = 0 THEN -1 WHEN _head = _token THEN 0 ELSE 1 END,
     _row.waiters, _row.fence, _first_to_expire.ends <= now());
 END $$;
 
@@ -161,12 +161,12 @@ $$;
 -- _tombstone_ms  How long to reject further acquire requests with the owner token _token.
 --                This stops a delayed request from acquiring the lock after the release.
 --                If 0, no requests are rejected.
--- _nobody        A placeholder owner token, which is stored as the holder during the cooldown.
+-- _placeholder   A placeholder owner token, which is stored as the holder during the cooldown.
 --
 -- Return ["owned", null, notifications] on success.
 -- Return ["not owned", current lease value, notifications] if the caller does not hold the lock.
 CREATE OR REPLACE FUNCTION aiodlock_v1_release(
-  _row aiodlock_lease, _token text, _seat text, _keep_ms int8, _tombstone_ms int8, _nobody text
+  _row aiodlock_lease, _token text, _seat text, _keep_ms int8, _tombstone_ms int8, _placeholder text
 ) RETURNS json LANGUAGE plpgsql AS $$
 DECLARE
   _was_owned bool;
@@ -183,7 +183,8 @@ BEGIN
   IF _seat <> '' THEN
     PERFORM aiodlock_v1_sweep(_row.name);
   ELSIF _was_owned AND _keep_ms > 0 THEN
-    UPDATE aiodlock_lease SET value = _nobody || '/' || fence, ends = aiodlock_v1_after(_keep_ms)
+    UPDATE aiodlock_lease
+    SET value = _placeholder || '/' || fence, ends = aiodlock_v1_after(_keep_ms)
     WHERE name = _row.name AND seat = '';
   END IF;
   IF _row.waiters <> 0 THEN

@@ -142,9 +142,9 @@ END $$;
 -- Grant the lock to the waiters at the front of the queue, for as long as the lock has room for
 -- more holders. One call admits at most 50 waiters. Return the notifications that were sent.
 --
--- If _wakes is true, wake the first waiter even if it cannot have the lock yet. That waiter then
--- polls the server and learns when the current lease expires.
-CREATE OR REPLACE FUNCTION aiodlock_v1_let_in(_name text, _wakes bool = false)
+-- If _wake_first is true, wake the first waiter even if it cannot have the lock yet. That waiter
+-- then polls the server and learns when the current lease expires.
+CREATE OR REPLACE FUNCTION aiodlock_v1_let_in(_name text, _wake_first bool = false)
 RETURNS text[] LANGUAGE plpgsql AS $$
 DECLARE
   _head aiodlock_waiter;
@@ -160,8 +160,8 @@ BEGIN
     _value := CASE WHEN _admitted_count < 50 THEN
       aiodlock_v1_grant(_name, _head.token, least(_head.ends, aiodlock_v1_after(6000))) END;
     IF _value IS NULL THEN
-      EXIT WHEN NOT (_admitted_count = 50 OR _admitted_count = 0 AND _wakes);
-      -- Either _wakes is true, or this call has reached its limit of 50 waiters. Wake the next
+      EXIT WHEN NOT (_admitted_count = 50 OR _admitted_count = 0 AND _wake_first);
+      -- Either _wake_first is true, or this call has reached its limit of 50 waiters. Wake the next
       -- waiter so that it polls the server. That poll admits more waiters if the lock has room.
       RETURN _notified || aiodlock_v1_tell(_head.token || '/0');
     END IF;
