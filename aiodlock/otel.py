@@ -87,7 +87,7 @@ class OtelObserver(Observer):
             meter, "aiodlock.lock.wait.duration", "Time spent acquiring a lock, by outcome."
         )
         self._hold_duration = _create_duration_histogram(
-            meter, "aiodlock.lock.hold.duration", "Time that a lease was held, by outcome."
+            meter, "aiodlock.lock.hold.duration", "Time spent holding a lease, by outcome."
         )
         self._acquisitions = meter.create_counter(
             "aiodlock.lock.acquisitions", "{acquisition}", "Lock acquisitions, by outcome."

@@ -49,7 +49,7 @@ async def resolve_endpoint(endpoint: Endpoint) -> list[ServerAddress]:
         return [ServerAddress(endpoint, endpoint.host)]
     records = await asyncio.get_running_loop().getaddrinfo(*endpoint, type=socket.SOCK_STREAM)
     if not records:
-        raise OSError("the host name has no addresses")
+        raise OSError("the host name did not resolve to any IP address")
     # With these flags, getnameinfo() does no I/O. It is used because it includes the scope ID of a
     # link-local IPv6 address in the result.
     flags = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV

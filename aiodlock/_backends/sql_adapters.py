@@ -15,7 +15,7 @@ _SUPPORTED_CONNECTIONS: Final = (
 )
 _SUPPORTED_BLOCKING_CONNECTIONS: Final = (
     "Unsupported connection type. Pass django.db.connection, a SQLAlchemy Session or Connection, "
-    "or a plain connection. The driver must be psycopg 2, psycopg 3 or sqlite3"
+    "or a DB-API connection. In each case, the driver must be psycopg 2, psycopg 3 or sqlite3"
 )
 
 _T = TypeVar("_T")

@@ -287,7 +287,8 @@ def _load_tls_files(
             name,
             f"refers to a certificate that cannot be loaded ({error.strerror}). Check that the "
             "certificate and its private key, if any, are PEM files. If the key is encrypted, "
-            "decrypt it, or on PostgreSQL set the 'sslpassword' parameter",
+            "decrypt it first. In a PostgreSQL URL, you can instead give the key's password in "
+            "the 'sslpassword' parameter",
         ) from None
     return context
 

@@ -72,7 +72,9 @@ _EXPIRY_SLACK_S: Final = 0.002
 LATE_GRANT_ERROR: Final = TransientError(
     "the lock was granted, but its TTL expired before the server's response arrived"
 )
-_NO_RESPONSE_ERROR: Final = TransientError("no response to this client's earlier requests")
+_NO_RESPONSE_ERROR: Final = TransientError(
+    "the server has not responded to this client's earlier requests"
+)
 
 
 class OutageLogger:
@@ -108,7 +110,7 @@ class OutageLogger:
             return
         self._logged_at = now
         _log.warning(
-            "Still waiting for lock %r (%s unavailable for %.0f s): %s",
+            "Still waiting for lock %r (%s has been unavailable for %.0f s): %s",
             name,
             self._address,
             now - since,
@@ -755,7 +757,10 @@ def warn_if_long_wait_or_no_ttl(name: str, refused: Refused, waited_s: float) ->
 
 
 def _describe_grace_period(refused: Refused) -> str:
-    return f"the grace period after a restart or failover lasts another {refused.ttl_left:.1f} s"
+    return (
+        f"no locks are granted for another {refused.ttl_left:.1f} s "
+        "because of the grace period after a restart or failover"
+    )
 
 
 def _format_holder_for_message(holder: str) -> str:
@@ -769,7 +774,7 @@ def _format_holder_for_message(holder: str) -> str:
 
 def make_closed_error(name: str) -> RuntimeError:
     """Build the error for a waiter whose client was closed."""
-    return RuntimeError(f"The client was closed while waiting for lock {name!r}")
+    return RuntimeError(f"The client was closed while a task was waiting for lock {name!r}")
 
 
 async def sleep_until_woken(wakeup: asyncio.Future[None], delay: float) -> None:

@@ -120,8 +120,8 @@ class Call(Generic[_T]):
         if not can_wait():
             raise RuntimeError(
                 "Cannot make a blocking call from aiodlock's background thread or during "
-                "interpreter shutdown. Observers run in the background thread, so an observer must "
-                "leave blocking calls to one of your own threads."
+                "interpreter shutdown. Observers run in the background thread. To use the blocking "
+                "client from an observer, pass the work to another thread."
             )
         self._start_and_wait()
         if self._has_result:

@@ -45,10 +45,10 @@ LOST_REASON_MESSAGES: Final = {
     LostReason.LOOP_STALLED: "the event loop was blocked, so the lease was not extended in time",
     LostReason.MAX_HOLD: "the 'max_hold' limit was reached",
     LostReason.CLOSED: (
-        "the client was closed, or the lease belongs to the parent of this forked process"
+        "the client was closed, or the lease was inherited from the parent process after a fork"
     ),
     LostReason.ADOPTED: "the hand-over ticket has already been used",
-    LostReason.TOO_LITTLE_TIME: "the time remaining is less than check()'s 'min_left' argument",
+    LostReason.TOO_LITTLE_TIME: "the time left is less than the 'min_left' argument of check()",
     LostReason.UNKNOWN: "the cause was not recorded",
 }
 

@@ -405,8 +405,9 @@ def pop_entry_for_exiting_block(
         return entries.pop()
     noun = describe_current_owner()
     raise RuntimeError(
-        f"Cannot determine which lease to release: this {noun} is exiting a block for lock "
-        f"{lock_name!r}, but all {len(entries)} open blocks were entered by other {noun}s. "
+        f"Cannot determine which lease to release for lock {lock_name!r}, because this {noun} is "
+        f"exiting a block that it did not enter. The lock object is in use in {len(entries)} "
+        f"`{get_with_keyword()}` blocks, all entered by other {noun}s. "
         f"Use `{get_with_keyword()} lock.acquire()`, or create a separate lock object for each "
         f"{noun}."
     )

@@ -402,13 +402,13 @@ class StallGuard:
         frames, blocked_s = _capture_stack(thread_id), clock.now() - stalled_at
         self._log_in_thread(
             lambda: _log.warning(
-                "A background thread is extending the lease on %r and any other leases that are "
-                "due for renewal, because the event loop has been blocked for %.1f s "
-                "(max_stall=%g). Use run_in_thread() to run the blocking call. "
+                "The event loop has been blocked for %.1f s (max_stall=%g). A background thread "
+                "is extending the lease on %r and any other leases that are due for renewal. "
+                "To avoid blocking the loop, run the blocking call with run_in_thread(). "
                 "Stack of the event loop (most recent call last):\n%s",
-                controller.name,
                 blocked_s,
                 self._max_stall,
+                controller.name,
                 "".join(traceback.StackSummary.extract(frames).format()) or "  (not available)",
                 extra=controller.log_fields,
             )

@@ -62,8 +62,8 @@ def has_memory_address(text: str) -> bool:
 def validate_prefix(prefix: object) -> str:
     """Return `prefix` if it is a valid key prefix."""
     requirement = (
-        f"prefix must be a str of at most {_MAX_PREFIX_BYTES} UTF-8 bytes "
-        "that does not contain '{' or '}'"
+        f"'prefix' must be a str of at most {_MAX_PREFIX_BYTES} UTF-8 bytes "
+        "and must not contain '{' or '}'"
     )
     if not isinstance(prefix, str):
         raise TypeError(f"{requirement}; got {describe_value(prefix)}")

@@ -100,8 +100,8 @@ class NameTemplate:
             value = "" if field is None else formatter.get_field(field, (), arguments)[0]
             if isinstance(value, set | frozenset):
                 raise TypeError(
-                    f"Template {self._text!r}: {{{field}}} is a set. The order of a set differs "
-                    "between processes, so each process would use a different lock name. "
+                    f"Template {self._text!r}: {{{field}}} is a set. The order of a set's elements "
+                    "differs between processes, so each process would use a different lock name. "
                     "To fix this, pass a sorted list."
                 )
             if not isinstance(value, str) and has_memory_address(f"{value} {value!r}"):
@@ -162,8 +162,8 @@ class OnceNameTemplate(NameTemplate):
         if value is None and conversion != "r":
             raise TypeError(
                 f"Template {self._text!r}: {{{field}}} is None, so unrelated calls would share a "
-                f"cached result. Pass a value, or write {{{field}!r}} in the template to allow "
-                "None."
+                f"cached result. Pass a value other than None. To allow None, write "
+                f"{{{field}!r}} in the template."
             )
         if not isinstance(value, str) and _SECRET_MASK in text:
             raise TypeError(
@@ -175,8 +175,8 @@ class OnceNameTemplate(NameTemplate):
         if not text.strip():
             raise ValueError(
                 f"Template {self._text!r}: {{{field}}} is empty, so unrelated calls would share a "
-                f"cached result. Pass a value, or write {{{field}!r}} in the template to allow "
-                "empty values."
+                f"cached result. Pass a non-empty value. To allow empty values, write "
+                f"{{{field}!r}} in the template."
             )
         if isinstance(value, str) and any(part[1] for part in following):
             # Escape the separator inside the value. Otherwise the template "{x}:{y}" would produce
@@ -238,20 +238,25 @@ class NameFunction:
         return name
 
     def _reject_ambiguous_name(self, name: str, *, has_none: bool) -> None:
-        consequence = "so unrelated calls would share a cached result"
         if has_none and _NONE_PATTERN.search(name):
             raise TypeError(
-                f"{self._subject} put None in the lock name, {consequence}. Pass a value other "
-                "than None, or change the name function so that it uses other text for None."
+                f"{self._subject} returned a lock name that contains 'None', so unrelated calls "
+                "would share a cached result. "
+                "Pass a value other than None. If None is a valid argument, make the name function "
+                "replace it with a placeholder, such as '<unset>'."
             )
         if _SECRET_MASK in name:
             raise TypeError(
                 f"{self._subject} returned a lock name that contains a masked secret, such as a "
-                f"pydantic SecretStr. Every such value is formatted as {_SECRET_MASK!r}, "
-                f"{consequence}. Use an ID or a hash of the secret instead."
+                f"pydantic SecretStr. Every such value is formatted as {_SECRET_MASK!r}, so "
+                "unrelated calls would share a cached result. Use an ID or a hash of the secret "
+                "instead."
             )
         if not name.strip():
-            raise ValueError(f"{self._subject} returned an empty name, {consequence}.")
+            raise ValueError(
+                f"{self._subject} returned an empty name, so unrelated calls would share a cached "
+                "result."
+            )
 
     def _validate_parameters(self) -> None:
         """Check that the name function can be called with the decorated function's arguments."""
@@ -272,9 +277,8 @@ class NameFunction:
         except TypeError as error:
             raise TypeError(
                 f"{self._subject} must take the same parameters as the decorated function "
-                f"({', '.join(self._signature.parameters)}): {error}. "
-                "To ignore parameters that you do not need, add `*args, **kwargs` to the name "
-                "function."
+                f"({', '.join(self._signature.parameters)}). To ignore parameters that you do not "
+                f"need, add `*args, **kwargs` to the name function. Python reported: {error}"
             ) from None
         # The name function receives its arguments by position, so reject one that lists the same
         # parameters in a different order. For example, if the decorated function is `f(tenant,

@@ -159,9 +159,10 @@ class JobRunner:
         if self._every is None and is_too_long and not self._has_warned:
             self._has_warned = True
             _log.warning(
-                "Job %r is delayed for %.0f s, because a previous run used the 'every' or "
-                "'hold_at_least' option, which left the job's lock in cooldown. To start the job "
-                "now, force-release the lock with `aiodlock break`.",
+                "Job %r is delayed for %.0f s, because its lock is in cooldown. A previous run "
+                "used the 'every' or 'hold_at_least' option, which keeps the lock unavailable "
+                "after it is released. To start the job now, end the cooldown with "
+                "`aiodlock break`.",
                 self._lock.name,
                 refused.ttl_left,
                 extra={"lock_name": self._lock.name},

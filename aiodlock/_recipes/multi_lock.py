@@ -247,8 +247,9 @@ def _make_timeout_error_for_skipped_lock(
 ) -> LockTimeout:
     """Build the error for a lock that was skipped because `wait_timeout` had already passed."""
     return LockTimeout(
-        f"Timed out acquiring lock {name!r}: wait_timeout expired after "
-        f"{acquired_count} of the {total_count} locks had been acquired",
+        f"Timed out acquiring lock {name!r}: 'wait_timeout' expired when only "
+        f"{acquired_count} of the {total_count} locks had been acquired. Increase 'wait_timeout', "
+        "or acquire fewer locks at once.",
         name=name,
         holder=None,
         ttl_left=None,

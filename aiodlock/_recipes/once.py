@@ -49,7 +49,7 @@ class OnceRunner:
         for parameter, function in serializers.items():
             if not callable(function) or inspect.iscoroutinefunction(function):
                 raise TypeError(
-                    f"{parameter} must be a synchronous function, such as json.{parameter}; "
+                    f"{parameter!r} must be a synchronous function, such as json.{parameter}; "
                     f"got {describe_value(function)}"
                 )
         self._make_lock = make_lock
@@ -113,8 +113,8 @@ class OnceRunner:
         payload, type_tag = (dumped.encode(), "s") if isinstance(dumped, str) else (dumped, "b")
         if len(payload) > _MAX_RESULT_BYTES:
             raise ValueError(
-                f"the serialized result must be at most {_MAX_RESULT_BYTES} bytes; "
-                f"got {len(payload)}"
+                "The result is too large for once(). Its serialized size must be "
+                f"at most {_MAX_RESULT_BYTES} bytes; got {len(payload)}"
             )
         return f"{type_tag} {payload.decode(errors='surrogateescape')}"
 

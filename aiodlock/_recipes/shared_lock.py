@@ -31,11 +31,13 @@ _SELF_DEADLOCK_HINTS: Final[dict[tuple[Access | None, Access | None], str]] = {
         "To turn the write lock into a read lock, call lease.downgrade()."
     ),
     ("reading", "reading"): (
-        "a writer is waiting for the first read lock to be released, and a second read lock would "
-        "queue behind that writer. Acquire the read lock only once."
+        "a writer is waiting for the existing read lock to be released, and a second read lock "
+        "would queue behind that writer. Acquire the read lock only once."
     ),
     ("writing", "writing"): "acquire the lock only once",
-    ("permit", "permit"): "the task holds all the permits; release one before acquiring another",
+    ("permit", "permit"): (
+        "the caller holds all of the semaphore's permits. Release one before acquiring another."
+    ),
 }
 
 
@@ -70,8 +72,9 @@ class SharedLockPolicy(LockPolicy):
         hint = _SELF_DEADLOCK_HINTS.get(
             (access, tokens.parse_access_mode(acquisition.token)), "acquire the lock only once"
         )
+        purpose = f" for {access}" if access in ("reading", "writing") else ""
         raise RuntimeError(
-            f"This {describe_current_owner()} already holds lock {acquisition.name!r} ({access}), "
+            f"This {describe_current_owner()} already holds lock {acquisition.name!r}{purpose}, "
             f"so acquiring it again would deadlock: {hint}"
         )
 

@@ -10,8 +10,9 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     parser = subparsers.add_parser(
         "completion",
         help="print a shell completion script",
-        description="Print a script that completes aiodlock's commands and options. To use it in"
-        ' bash, add this line to ~/.bashrc: eval "$(aiodlock completion bash)"',
+        description="Print a script that enables tab completion for aiodlock's commands and"
+        " options. To use it in bash, add this line to ~/.bashrc:"
+        ' eval "$(aiodlock completion bash)"',
     )
     parser.add_argument("shell", choices=("bash", "zsh", "tcsh"), help="the target shell")
     parser.set_defaults(run=_run, commands=subparsers.choices)

@@ -156,8 +156,8 @@ def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379
         raise CommandError(f"{source}: {error}", ExitCode.USAGE) from None
     if len(urls) > 1 and not all(map(is_redis_url, urls)):
         raise CommandError(
-            "multiple URLs form a quorum (Redlock), which supports only Redis and Valkey; for"
-            " other backends, pass a single URL",
+            "multiple URLs are supported only for a quorum (Redlock) of Redis or Valkey servers;"
+            " for other backends, pass a single URL",
             ExitCode.USAGE,
         )
     return urls
@@ -237,9 +237,9 @@ def _validate_url(url: str, *, may_be_password: bool) -> None:
         # scheme, which could reveal part of the password, so raise a different error.
         if may_be_password and f"scheme {url.partition('://')[0]!r}" in str(error):
             raise ValueError(
-                "The value was split into several URLs at commas and whitespace, and one of them "
-                "has an unsupported scheme. If a password contains a comma or a space, "
-                "percent-encode it. For Redlock, every URL must be a Redis URL."
+                "One of the URLs has an unsupported scheme. Commas and whitespace separate the "
+                "URLs in this variable, so percent-encode any comma or space in a password. "
+                "If you meant to list several servers for Redlock, use only Redis URLs."
             ) from None
         raise
 

@@ -58,8 +58,8 @@ def _run(args: argparse.Namespace) -> int:
         print(f"aiodlock: {get_server_address(url)} is ready for locks", file=sys.stderr)
         if other_roles:
             print(
-                f"aiodlock: these roles also have access to the tables: {other_roles}. The tables"
-                " contain owner tokens and once() results, so revoke the privileges of any role"
+                f"aiodlock: the lock tables are also accessible to these roles: {other_roles}. The"
+                " tables contain owner tokens and once() results, so revoke access from any role"
                 " that does not use locks.",
                 file=sys.stderr,
             )

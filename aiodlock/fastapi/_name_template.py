@@ -38,8 +38,9 @@ class PathNameTemplate:
         for name in self._fields:
             if name not in path_params:
                 raise ValueError(
-                    f"Template {self._text!r}: {{{name}}} is not a path parameter of this route "
-                    f"(available: {', '.join(path_params) or 'none'})"
+                    f"The lock name template {self._text!r} uses {{{name}}}, which is not a path "
+                    "parameter of this route "
+                    f"(path parameters: {', '.join(path_params) or 'none'})"
                 )
         return self._template.render(
             (), {name: _convert_route_param(_connection, name) for name in self._fields}

@@ -90,7 +90,7 @@ def validate_name(name: str, parameter: str = "name") -> str:
     if has_memory_address(name):
         raise ValueError(
             f"{parameter!r} must be the same in every process, but {name[:80]!r} contains a "
-            "memory address"
+            "memory address. Use a stable identifier, such as a database ID."
         )
     return name
 
@@ -112,7 +112,7 @@ def _format_stale_fence_message(name: str, token: int, stored: int | None) -> st
         )
     if stored < token:
         return (
-            f"Fence {name!r} is still claimed with the older token {stored}; "
+            f"Fence {name!r} was last claimed with the older token {stored}; "
             f"call claim() with fencing token {token} first"
         )
     return f"Fencing token {token} for {name!r} is stale: the fence was claimed with token {stored}"

@@ -37,7 +37,10 @@ _EXIT_TIMEOUT_S: Final = 2.0
 
 # The options that exist only in the async API, and why.
 _ASYNC_ONLY_OPTIONS: Final = {
-    "on_lost": "a thread cannot be cancelled. Call lease.check() to detect a lost lease",
+    "on_lost": (
+        "blocking code cannot be cancelled when the lease is lost. To detect a lost lease, call "
+        "lease.check()."
+    ),
     "max_stall": "the blocking client always extends leases from a background thread",
 }
 

@@ -106,7 +106,10 @@ async def paused(
         request_timeout=locks._request_timeout,
         label="other",
     )
-    message = "this client is paused; use the 'other' client from `async with paused(...) as other`"
+    message = (
+        "this client is paused by aiodlock.testing.paused(). To reach the server during the "
+        "pause, use the second client that paused() yields"
+    )
     with _simulate_outage(runtime, message):
         try:
             await _revoke_leases(

@@ -75,7 +75,7 @@ class _VirtualClock:
             if loop and not (isinstance(loop, asyncio.SelectorEventLoop) and self._in_test_thread):
                 raise RuntimeError(
                     "The virtual clock requires an asyncio.SelectorEventLoop in the test's thread, "
-                    f"got {type(loop).__module__}.{type(loop).__name__} "
+                    f"but the running loop is a {type(loop).__module__}.{type(loop).__name__} "
                     f"in thread {threading.current_thread().name!r}"
                 )
             return read_virtual()

@@ -366,7 +366,8 @@ async def test_clock_offset_and_clock_step_are_reported(
 
     monkeypatch.setattr(_doctor_collect, "_collect_sentinel_count", step)
     found = await get_findings_by_kind(server.url)
-    assert re.fullmatch(r"jumped by (59|60)\.\d s during the check", found["clock-step"])
+    expected_step = r"the clock jumped by (59|60)\.\d s during the check"
+    assert re.fullmatch(expected_step, found["clock-step"])
 
 
 async def test_slow_command_is_reported_without_its_arguments() -> None:

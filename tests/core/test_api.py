@@ -280,7 +280,9 @@ NAME_ERROR = r"non-empty str of at most 512 UTF-8 bytes"
 TTL_ERROR = r"ttl must be .*number of seconds.* at least 0\.01"
 WAIT_TIMEOUT_ERROR = r"wait_timeout.*number of seconds.* at least 0"
 MAX_HOLD_ERROR = r"max_hold.*at least"
-PREFIX_ERROR = r"prefix must be a str of at most 128 UTF-8 bytes that does not contain '\{' or '\}'"
+PREFIX_ERROR = (
+    r"'prefix' must be a str of at most 128 UTF-8 bytes and must not contain '\{' or '\}'"
+)
 LABEL_ERROR = r"label must be a str of 1 to 64 characters"
 REQUEST_TIMEOUT_ERROR = r"request_timeout must be .*number of seconds"
 FACTOR_ERROR = "factor must be (a number|finite|at least 1)"

@@ -204,7 +204,7 @@ async def test_first_failed_connection_is_logged_at_once(
         waiting.cancel()
         await asyncio.wait([waiting])
     # The message would otherwise be logged once the outage has lasted for 5 s.
-    assert any(f":{port} unavailable for {seconds} s" in caplog.messages[0] for seconds in range(5))
+    assert any(f":{port} has been unavailable for {n} s" in caplog.messages[0] for n in range(5))
 
 
 @pytest.mark.realtime

@@ -639,7 +639,7 @@ async def test_exit_after_expiry_does_not_release_the_next_entry(
         await first.wait_lost()
         after = asyncio.create_task(second())
         await entered.wait()
-        with pytest.raises(RuntimeError, match="all 2 open blocks were entered by other tasks"):
+        with pytest.raises(RuntimeError, match="2 `async with` blocks, all entered by other tasks"):
             await asyncio.create_task(lock.__aexit__(None, None, None))
     left.set()
     await after

@@ -512,7 +512,7 @@ async def test_waiters_are_served_when_a_real_server_denies_subscribe(
         locks = make_client(f"redis://{user.name}:{user.password}@127.0.0.1:{server.port}")
         async with make_client().lock("a"):
             waiting = start_waiters(locks, 2)
-            await wait_until(lambda: "Notifications are unavailable" in caplog.text)
+            await wait_until(lambda: "release notifications are unavailable" in caplog.text)
         for task in asyncio.as_completed(waiting):
             assert await (await task).release()
         await locks.aclose()
@@ -545,7 +545,9 @@ async def test_waiters_poll_and_warn_once_if_subscribe_is_denied(
                 assert await locks.lock("a").try_acquire(wait_timeout=0.03) is None
     assert proxy.connections - before <= 2 + 4 * watch.elapsed_s
     warnings = [
-        text for text in traffic.logged_warnings(caplog) if "Notifications are unavailable" in text
+        text
+        for text in traffic.logged_warnings(caplog)
+        if "release notifications are unavailable" in text
     ]
     assert len(warnings) == 1
 
@@ -815,7 +817,7 @@ async def test_outage_is_logged_once_with_the_address_and_the_cause(
         errors = await asyncio.gather(*waits, return_exceptions=True)
     assert all(isinstance(error, ServerUnreachable) for error in errors)
     (message,) = [text for text in caplog.messages if text.startswith("Still waiting for lock")]
-    assert re.search(r"\(localhost:1[^)]* unavailable for \d+ s\): ", message)
+    assert re.search(r"\(localhost:1[^)]* has been unavailable for \d+ s\): ", message)
     assert "nothing listens on virtual port" in message
 
 

@@ -257,8 +257,8 @@ async def test_unknown_template_field_raises_on_first_request(app: FastAPI, redi
     """The template must not silently become a constant name. Query parameters do not count."""
     app.get("/{invoice_id}")(make_echo_handler("i:{invoice_id}:{year}", invoice_id=int, year=int))
     expected = (
-        "Template 'i:{invoice_id}:{year}': {year} is not a path parameter of "
-        "this route (available: invoice_id)"
+        "The lock name template 'i:{invoice_id}:{year}' uses {year}, which is not a path "
+        "parameter of this route (path parameters: invoice_id)"
     )
     async with asgi_client(app) as client:
         with pytest.raises(ValueError, match=re.escape(expected)):

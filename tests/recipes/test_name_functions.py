@@ -55,7 +55,7 @@ def test_blocking_decorator_without_parentheses_fails_at_the_first_call() -> Non
         ("locked", "n:{}".format, object(), ValueError, "memory address"),
         ("locked", "n:{}".format, {"a", "b"}, TypeError, "name that contains a set"),
         ("once", "n:{}".format, object(), ValueError, "memory address"),
-        ("once", "n_{}".format, None, TypeError, "put None"),
+        ("once", "n_{}".format, None, TypeError, "lock name that contains 'None'"),
         ("once", "n:{}".format, SecretStr("key"), TypeError, "masked secret"),
         ("once", str, " ", ValueError, "empty name"),
     ],

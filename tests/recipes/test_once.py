@@ -478,5 +478,5 @@ async def test_crash_during_a_run_causes_exactly_one_more_run(
 @pytest.mark.parametrize("parameter", ["dumps", "loads"])
 @pytest.mark.parametrize("value", [5, None, asyncio.sleep])
 def test_serializer_must_be_a_synchronous_function(parameter: str, value: Any) -> None:
-    with pytest.raises(TypeError, match=f"{parameter} must be a synchronous function"):
+    with pytest.raises(TypeError, match=f"'{parameter}' must be a synchronous function"):
         LockClient.from_url("memory://").once("n", keep=60, **{parameter: value})

@@ -424,7 +424,7 @@ def test_reentrant_must_be_a_bool(locks: LockClient, value: Any) -> None:
     [
         *((kind, "already holds lock '[mn]'") for kind in list(LOCK_TYPES)[:5] if kind[0] != "r"),
         ("writer", "acquire the lock only once"),
-        ("permit of one", "the task holds all the permits"),
+        ("permit of one", "holds all of the semaphore's permits"),
     ],
 )
 async def test_self_deadlock_is_detected_for_every_lock_type(

@@ -173,7 +173,7 @@ async def test_task_holding_all_permits_cannot_wait_for_another(
     """A task may wait for another permit only if a different task holds at least one."""
     lock = locks.semaphore("x", permits=2)
     async with lock, lock:
-        with pytest.raises(RuntimeError, match="the task holds all the permits"):
+        with pytest.raises(RuntimeError, match="holds all of the semaphore's permits"):
             await lock.acquire()
     async with lock:
         other = await asyncio.create_task(lock.acquire())

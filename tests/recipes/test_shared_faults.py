@@ -137,7 +137,7 @@ async def test_semaphore_self_deadlock_uses_the_smallest_limit(
     entered = [await lease.__aenter__() for lease in leases]
     acquiring = locks.semaphore("x", permits=requested).acquire()
     if is_refused:
-        with pytest.raises(RuntimeError, match="the task holds all the permits"):
+        with pytest.raises(RuntimeError, match="holds all of the semaphore's permits"):
             await acquiring
     else:
         await (await acquiring).release()

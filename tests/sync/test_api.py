@@ -321,7 +321,7 @@ def test_close_releases_leases_and_stops_waiters(
     block_until(lambda: lock.inspect().waiters)
     locks.close()
     assert lease.state == "released"
-    with pytest.raises(RuntimeError, match="closed while waiting"):
+    with pytest.raises(RuntimeError, match="closed while a task was waiting"):
         waiter.result()
     with pytest.raises(RuntimeError, match="use `with client` to reopen"):
         lock.acquire()

@@ -235,7 +235,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             if remaining <= 0:
                 await self._lease_pool.revoke(result.holder.lease_id)
                 raise TransientError(
-                    "the lock was blocked by an expired cooldown, which has now been removed"
+                    "the lock's cooldown had ended but was still stored in etcd; the client has "
+                    "removed the cooldown, so the next attempt may succeed"
                 )
         local_waiters.last_refusal = Refused(
             result.holder.lease_value, remaining, len(contender.predecessors) - 1, result.waiters

@@ -252,7 +252,7 @@ class PostgresBackend(
         self, lease: LeaseRef[AcquisitionCallCounts], placeholders: Sequence[str]
     ) -> tuple[str, tuple[object, ...]]:
         if "?" in placeholders:
-            raise TypeError("guard() requires a PostgreSQL connection, got a SQLite connection")
+            raise TypeError("guard() requires a PostgreSQL connection; got a SQLite connection")
         schema = self._database.schema
         escaped = schema.replace("%", "%%") if "%s" in placeholders else schema
         statement = "SELECT {}.aiodlock_v1_guard({}, {}, {})".format(escaped, *placeholders)
@@ -286,8 +286,9 @@ class PostgresBackend(
         not_owned = None if row[0] else await check_ownership()
         if row[0] is False and not_owned is None:
             raise RuntimeError(
-                f"This transaction cannot see the lease on {name!r}. Acquire the lock before "
-                "beginning the transaction, and use the database in which the locks are stored."
+                f"guard() failed, because the lease on {name!r} is not visible to this "
+                "transaction. Acquire the lock before you begin the transaction, and make sure "
+                "that the transaction runs in the database that stores the locks."
             )
         return not_owned
 
@@ -358,7 +359,9 @@ class PostgresBackend(
         self._waiters[token].wake()  # The waiter's next request starts the subscription.
         if self._batcher.is_pooled:
             cause = "PostgreSQL is behind a connection pooler"
-            _log.warning("Notifications are unavailable, falling back to polling: %s", cause)
+            _log.warning(
+                "Lock release notifications are unavailable, so waiters will poll: %s", cause
+            )
 
     def remove_waiter(self, token: str) -> None:
         self._waiters.pop(token, None)

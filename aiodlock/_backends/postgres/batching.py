@@ -235,7 +235,10 @@ class RequestBatcher:
         # text is localized and its SQLSTATE is generic. Any warning is therefore treated as a
         # failure.
         if self._warning is not None:
-            raise TransientError(f"the commit may not have reached the standby: {self._warning}")
+            raise TransientError(
+                "the commit may not have reached the standby server. "
+                f"PostgreSQL sent this warning: {self._warning}"
+            )
         return reply
 
     def _record_warning(self, connection: object, message: Any) -> None:

@@ -53,11 +53,11 @@ async def diagnose(database: PostgresDatabase, timeout: float) -> list[tuple[str
 
 
 def _check_schema_and_idle_timeout(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    in_use = f"locks are in the schema {facts['schema']}"
+    in_use = f"locks are stored in the schema {facts['schema']}"
     if other_schemas := [schema for schema in facts["schemas"] if schema != facts["schema"]]:
         yield (
             "postgres-multiple-schemas",
-            f"{in_use}; also installed in: {', '.join(other_schemas)}",
+            f"{in_use}; aiodlock is also installed in: {', '.join(other_schemas)}",
         )
     else:
         yield "server", in_use

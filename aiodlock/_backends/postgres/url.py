@@ -138,8 +138,8 @@ def _parse_options(url: ParsedUrl) -> dict[str, str]:
         elif not _IGNORED_OPTION_PATTERN.fullmatch(name):
             raise url.make_option_error(
                 name,
-                "is not supported; correct or remove it. To change a server setting, use "
-                "options=-c%20NAME%3DVALUE",
+                "is not supported; correct or remove it. To change a server setting, add "
+                "'options=-c%20NAME%3DVALUE' (the URL-encoded form of '-c NAME=VALUE') to the URL",
             )
     if mode := options.get("ssl", "").lower():
         options["ssl"] = {"true": "verify-full", "false": "disable"}.get(mode, mode)

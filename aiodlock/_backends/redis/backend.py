@@ -495,7 +495,9 @@ class RedisBackend(
         """Warn that notifications are unavailable. The warning is logged once per outage."""
         if not self._has_warned:
             self._has_warned = True
-            _log.warning("Notifications are unavailable, falling back to polling: %s", cause)
+            _log.warning(
+                "Lock release notifications are unavailable, so waiters will poll: %s", cause
+            )
 
     def _needs_subscription(self) -> bool:
         return bool(self._subscribed_tokens)

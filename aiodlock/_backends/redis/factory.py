@@ -201,7 +201,9 @@ class QuorumFactory(BackendFactory):
             "a semaphore is unsafe on a quorum (Redlock), because it could admit more holders "
             "than it has permits; use one server instead"
         ),
-        Feature.HAND_OVER: "a quorum (Redlock) cannot transfer leases; use one server instead",
+        Feature.HAND_OVER: (
+            "a quorum (Redlock) cannot transfer a lease to another process; use one server instead"
+        ),
         Feature.ONCE: "a quorum (Redlock) cannot cache results; use one server instead",
         Feature.GUARD: GUARD_UNSUPPORTED_REASON,
     }
@@ -336,9 +338,10 @@ def validate_client(redis: object) -> Redis | RedisCluster:
     """Return `redis` if it can be used for locks, and otherwise raise an error."""
     if isinstance(redis, BlockingRedis | BlockingRedisCluster):
         raise TypeError(
-            "LockClient requires a redis.asyncio.Redis or RedisCluster, even in aiodlock.sync; got "
-            f"the blocking {type(redis).__module__}.{type(redis).__qualname__}. Pass the server's "
-            "URL to LockClient.from_url(), or create a redis.asyncio client instead."
+            "LockClient requires a redis.asyncio.Redis or RedisCluster; got the blocking "
+            f"{type(redis).__module__}.{type(redis).__qualname__}. An asyncio client is required "
+            "even if you use aiodlock.sync. Create a redis.asyncio client, or pass the server's "
+            "URL to LockClient.from_url()."
         )
     if not isinstance(redis, Redis | RedisCluster) or isinstance(redis, Pipeline):
         # Show only the type of the argument, because its value may be a URL with a password.

@@ -200,7 +200,7 @@ def _parse_path(url: ParsedUrl, topology: Topology) -> tuple[str, dict[str, Any]
         if not service:
             raise make_url_error("the path must start with the Sentinel service name", example)
     if database and not (database.isascii() and database.isdecimal()):
-        raise make_url_error("the path must specify the database as a number", example)
+        raise make_url_error("the database in the path must be a number", example)
     if topology == "cluster" and int(database or 0):
         raise make_url_error("a cluster has only database 0", example)
     return service, {"db": int(database)} if database else {}
@@ -230,13 +230,17 @@ def _parse_options(
         query["ssl_cert_reqs"] = query["ssl_cert_reqs"].lower().removeprefix("cert_")
     for name, value in query.items():
         if name.startswith("ssl_") and scheme != "rediss":
-            problem = f"requires TLS; use {'sentinel_ssl=true' if prefix else 'rediss://'}"
+            problem = (
+                "requires TLS; set sentinel_ssl=true in the URL"
+                if prefix
+                else "requires TLS; replace 'redis' with 'rediss' in the URL scheme"
+            )
         elif name == "ssl_keyfile" and "ssl_certfile" not in query:
             problem = f"can only be used together with '{prefix}ssl_certfile'"
         elif name == "connect_timeout":
             problem = f"is not a redis-py option; use '{prefix}socket_connect_timeout'"
         elif not _is_valid_option(name, value, scheme, topology):
-            problem = "has an invalid value, or is not supported with this URL scheme"
+            problem = "is unknown, is not supported in this type of URL, or has an invalid value"
         elif name == "socket_connect_timeout" and not 0 < float(value) <= clock.MAX_TTL_S:
             problem = "must be a positive number of seconds"
         else:

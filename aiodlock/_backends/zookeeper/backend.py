@@ -266,8 +266,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         # appear to be held forever.
         if segment := next(filter(parse_znode, path.split("/")), None):
             raise NotAllowedError(
-                f"The path of lock {name!r} contains {segment!r}, which would be mistaken for a "
-                "holder of the lock on its parent path. Choose another name.",
+                f"The path of lock {name!r} contains the segment {segment!r}, which is named like "
+                "a lock holder's znode and would be mistaken for a holder of another lock. "
+                "Choose a different lock name.",
                 name=name,
             )
         return path

@@ -35,17 +35,20 @@ PATH_RULES: Final = (
 
 _NO_EFFECT_CODES: Final = (-101, -110, -111)  # The errors NoNode, NodeExists and NotEmpty.
 _DENIED_MESSAGES: Final = {
-    -6: "the server is older than ZooKeeper 3.6",
+    -6: "the server is too old; aiodlock requires ZooKeeper 3.6 or later",
     -8: "the path in the URL is not valid on this server",
-    -102: "the znode belongs to another user, or the password is wrong",
+    -102: "access to a znode was denied; it belongs to another user, or your password is wrong",
     -108: "a parent in the path is an ephemeral znode, which cannot have children",
-    -114: "the server rejected the ACL for this user",
+    -114: "the server did not accept the ACL that restricts the znode to the user in the URL",
     -115: "authentication failed",
     -120: (
         "the server allows only local sessions, which cannot create the ephemeral znodes that "
         "locks need; set localSessionsUpgradingEnabled=true in the server's configuration"
     ),
-    -124: "the server requires another authentication scheme, such as SASL",
+    -124: (
+        "the server requires an authentication scheme such as SASL, but aiodlock supports only "
+        "'digest' authentication"
+    ),
     -125: "the path's quota has been exceeded",
 }
 # This limit is large enough for a list of 500,000 znode names. It also detects a connection to the

@@ -120,7 +120,7 @@ class TickRecords:
         # but its response was lost.
         if released is None or not (released.removed or released.was_retried):
             raise TransientError(
-                f"the job's record {name!r} expired or was deleted while it was being written"
+                f"{name!r}, which stores the last run time, expired or was deleted during the write"
             )
 
     async def _read_in_order(self, backend: Backend, now: float) -> list[_Record]:
@@ -141,9 +141,9 @@ class TickRecords:
             # This record was written by an instance whose clock is far ahead of ours. Ignore the
             # record, or this instance would skip every run up to `tick` as already completed.
             _log.warning(
-                "Job %r is ignoring the record of a completed run whose scheduled time is %.0f s "
-                "in the future. Synchronize the clocks of the job's instances, or runs may be "
-                "repeated.",
+                "Job %r has a run that is recorded as completed but is not due for another %.0f s. "
+                "The record is ignored, so runs may be repeated. Synchronize the clocks of the "
+                "machines that run this job.",
                 self._job_name,
                 tick - now,
                 extra={"lock_name": self._job_name},

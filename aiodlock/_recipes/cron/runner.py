@@ -196,8 +196,9 @@ class CronRunner(JobRunner):
     def _log_skipped(self, first: int, last: int) -> None:
         start, end = (self._schedule.to_datetime(tick).isoformat() for tick in (first, last))
         _log.warning(
-            "Job %r skipped %s, because no instance ran the job successfully in time. A run is "
-            "skipped if it is more than grace=%g seconds late, or if the next run is already due.",
+            "Job %r skipped %s, because it is now too late to catch up. A missed or failed run is "
+            "skipped once it is more than %g s late (the 'grace' option), or once the next run is "
+            "due.",
             self._lock.name,
             f"the run due at {start}" if first == last else f"the runs due from {start} to {end}",
             self._grace,

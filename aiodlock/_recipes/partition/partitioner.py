@@ -69,8 +69,9 @@ class Partitioner:
     async def __aenter__(self) -> Self:
         if self._make_member is None:
             raise TypeError(
-                f"Cannot join partition group {self.name!r}: this partitioner only supports "
-                "owner(). To join the group, pass the 'names' and 'serve' arguments to partition()."
+                f"Cannot join partition group {self.name!r}: this partitioner was created without "
+                "the 'names' and 'serve' arguments, so it only supports owner(). To join the "
+                "group, pass both arguments to partition()."
             )
         if self._member is not None:
             raise RuntimeError(f"Partitioner {self.name!r} has already been entered")

@@ -45,7 +45,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         " NAME, the result is discarded too, unless you pass --fencing-token.",
         epilog=f"Exit codes: 0 success, {_EXIT_DECLINED} confirmation declined, {_EXIT_NOT_HELD}"
         f" lock not held, {_EXIT_OTHER_HOLDER} lock held but not by the lease you asked to break,"
-        " 64 usage error, 69 server unreachable, 70 key is not a lock, 77 permission denied.",
+        " 64 usage error, 69 server unreachable, 70 other error (such as unrelated data in the"
+        " lock's key), 77 permission denied.",
     )
     parser.add_argument("name", metavar="NAME", help="lock name")
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
@@ -121,7 +122,8 @@ def _confirm(report: LockReport, args: argparse.Namespace, question: str) -> boo
     """Show the lock and return whether the user confirmed, at the prompt or with `--yes`."""
     if not args.yes and not sys.stdin.isatty():
         raise CommandError(
-            "cannot ask for confirmation because stdin is not a terminal; pass --yes",
+            "cannot ask for confirmation because stdin is not a terminal; pass --yes to break the "
+            "lock without confirmation",
             ExitCode.USAGE,
         )
     if not args.quiet or not args.yes:

@@ -368,14 +368,15 @@ def _describe_state_without_holder(report: LockReport) -> str:
         return "unknown (a holder may still restore its lease during the failover grace period)"
     if report.is_free:
         return "free" + _format_minority_holder_note(report.snapshot)
-    return f"not held, reserved for the first waiter ({report.kind})"
+    return f"not held, reserved for the first waiter (type: {report.kind})"
 
 
 def _format_minority_holder_note(snapshot: LockSnapshot) -> str:
     votes = snapshot.votes.values()
     holding_nodes = sum(isinstance(vote, LockSnapshot) and bool(vote.holders) for vote in votes)
     return (
-        f" (a key exists on {holding_nodes} of {len(votes)} nodes, but no holder has a majority)"
+        f" (its key exists on {holding_nodes} of {len(votes)} nodes,"
+        " but no client holds it on a majority of the nodes)"
         if holding_nodes
         else ""
     )
@@ -390,7 +391,7 @@ def _build_holder_fields(record: HolderRecord) -> list[tuple[str, str]]:
     if is_ticket(record.value):
         state_note = " (being transferred; waiting for another process to adopt it)"
     elif tokens.parse_tick(record.value) is not None:
-        state_note = " (marks a cron job's run as completed; the ID shows when it was due, in UTC)"
+        state_note = " (marks a cron job's run as completed; the ID is the scheduled time in UTC)"
     return [
         ("holder", escape_control_chars(format_holder_id(record)) + access_note + state_note),
         (

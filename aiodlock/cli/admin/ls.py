@@ -56,8 +56,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         " several holders, the holder whose lease expires first is shown. Partition groups appear"
         " first, in a separate table. That table shows how many items each member holds, and how"
         " many it still has to acquire or release.",
-        epilog="This command is read-only. On Redis, it iterates over all keys with SCAN, 1000 at"
-        " a time, and never uses KEYS. The Redis user must have the +scan permission. Exit codes:"
+        epilog="This command is read-only. On Redis, it uses SCAN (never KEYS) to iterate over all"
+        " keys in batches of 1000, so the Redis user must have the +scan permission. Exit codes:"
         " 0 success, 64 usage error, 69 server unreachable, 77 permission denied.",
     )
     parser.add_argument(

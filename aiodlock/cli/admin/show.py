@@ -22,8 +22,9 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "show",
         help="show the holders and waiters of a lock",
         description="Show a lock's key, holders, remaining TTL, fencing token and queue of"
-        " waiters, and whether once() has cached a result under its name. For a Redlock quorum,"
-        " also show the lock's state on each node. This command is read-only.",
+        " waiters. The output also says whether LockClient.once() has cached a result under the"
+        " lock's name. For a Redlock quorum, it includes the lock's state on each node. This"
+        " command is read-only.",
         epilog="Exit codes: 0 success (whether or not the lock is held), 64 usage error, 69 server"
         " unreachable, 77 permission denied.",
     )

@@ -45,8 +45,9 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         " acquire the lock, so another client may acquire it immediately afterwards. If you need"
         " mutual exclusion, use `aiodlock run`. The lock is checked every 0.1 to 2 s, more often"
         " when the holder's lease is about to expire.",
-        epilog="Exit codes: 0 lock is free, 64 usage error, 69 server unreachable for 30 s, 70 key"
-        " is not a lock, 75 timed out, 77 permission denied.",
+        epilog="Exit codes: 0 lock is free, 64 usage error, 69 server unreachable for 30 s,"
+        " 70 other error (such as unrelated data in the lock's key), 75 timed out,"
+        " 77 permission denied.",
     )
     parser.add_argument("name", metavar="NAME", help="lock name")
     parser.add_argument(

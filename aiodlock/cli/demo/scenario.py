@@ -70,8 +70,8 @@ def run_demo(url: str, seconds: float) -> bool:
     print("", *format_table(header, rows, use_color=supports_color(sys.stdout)), "", sep="\n")
     if not is_expected_outcome(*rows):
         _print_paragraph(
-            "Unexpected result: the demo should detect a fault in each of the first two lock"
-            " implementations, and no faults in aiodlock."
+            f"Unexpected result: the demo should find a problem with both {locks[0]!r} and"
+            f" {locks[1]!r}, and no problems with aiodlock."
         )
         return False
     for lock, explanation in zip(locks, LOCK_DESCRIPTIONS.values(), strict=True):

@@ -44,7 +44,7 @@ environment:
   aiodlock also sets these variables:
     AIODLOCK_NAME           lock name
     AIODLOCK_HOLDER         holder ID
-    AIODLOCK_HOLDERS        holder IDs of all enclosing `aiodlock run` commands
+    AIODLOCK_HOLDERS        holder IDs of all parent `aiodlock run` processes
     AIODLOCK_FENCING_TOKEN  number that increases with each acquisition
     AIODLOCK_SCHEDULED_AT   with --cron, the scheduled time in ISO 8601 format
 
@@ -59,7 +59,7 @@ exit codes:
   COMMAND or cancelled the wait, the exit code is 128+n. The other codes are:
    64  usage error
    69  server unreachable
-   70  NAME is used by another type of lock, or its key holds other data
+   70  NAME is used by another type of lock, or its key holds non-lock data
    71  operating system error, such as too many open files
    74  lease lost
    75  timed out acquiring the lock (-n, -w); use -E to change this code
@@ -189,8 +189,8 @@ def _add_lease_options(parser: argparse.ArgumentParser) -> None:
         "--max-hold",
         type=parse_duration,
         metavar="DURATION",
-        help="maximum time to hold the lock; must be at least --ttl. If COMMAND is still running"
-        " shortly before this limit, it receives SIGTERM and then SIGKILL",
+        help="maximum time to hold the lock; must be at least --ttl. Shortly before this limit is"
+        " reached, aiodlock stops COMMAND with SIGTERM, followed by SIGKILL if necessary",
     )
     group.add_argument(
         "--hold-at-least",

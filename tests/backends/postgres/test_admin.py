@@ -51,7 +51,7 @@ async def test_missing_setup_is_reported_and_documented_privileges_suffice(
         await lock.acquire()
     report = (await cli("doctor", "--json", "--url", app)).out
     assert "postgres-missing-privileges" in report
-    assert "locks are in the schema s; also installed in: public" in report
+    assert "locks are stored in the schema s; aiodlock is also installed in: public" in report
     await pg.admin.execute("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA s TO app")
     async with lock as lease, connect_asyncpg(app) as db, db.transaction():
         await lease.guard(db.connection)
@@ -174,7 +174,7 @@ async def test_roles_with_default_privileges_are_reported(
         report = (await cli("doctor", "--json", "--url", url)).out
         return "postgres-exposed-tables" in report, re.findall(r'tables: ([^"]*)"', report)
 
-    assert "tables: anon, reports." in (await cli("postgres", "create", "--url", url)).err
+    assert "these roles: anon, reports." in (await cli("postgres", "create", "--url", url)).err
     assert await diagnose() == (True, ["anon, reports"])
     await pg.admin.execute("REVOKE ALL ON ALL TABLES IN SCHEMA api FROM anon")
     assert await diagnose() == (False, ["reports"])

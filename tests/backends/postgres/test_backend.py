@@ -297,7 +297,7 @@ async def test_calls_succeed_with_serializable_default_and_a_long_transaction(
             <= 3
         )
     assert await pg.leftovers() == []
-    assert caplog.text.count("falling back to polling") == 3 * is_pooled
+    assert caplog.text.count("so waiters will poll") == 3 * is_pooled
 
 
 @pytest.mark.usefixtures("no_periodic_polls")

@@ -177,7 +177,7 @@ async def test_ineffective_guard_raises(pg: PostgresHarness, db: SqlConnection) 
         await db.fetch_all("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         await db.fetch_all("SELECT 1")
         async with lock as lease:
-            with pytest.raises(RuntimeError, match="Acquire the lock before beginning"):
+            with pytest.raises(RuntimeError, match="Acquire the lock before you begin"):
                 await lease.guard(db.connection)
 
 

@@ -152,7 +152,7 @@ async def test_waiters_report_the_grace_period_and_outlast_it(
 ) -> None:
     server.replication_id = 1
     locks = make_client(failover_grace=60)
-    with pytest.raises(LockTimeout, match=r"grace period .* lasts another 59\.0 s") as caught:
+    with pytest.raises(LockTimeout, match=r"for another 59\.0 s .* grace period") as caught:
         await locks.lock("a").acquire(wait_timeout=1)
     assert (caught.value.holder, caught.value.ttl_left) == (None, approx(59))
     async with locks.lock("a"):  # A wait without a timeout would give up after 30 s of an outage.
@@ -651,4 +651,5 @@ async def test_run_command_waits_for_the_grace_period(server: LockServer) -> Non
     arguments = ("-m", "aiodlock", "run", "--url", server.url, "--failover-grace", "20", "-n")
     code, _, stderr = await asyncio.to_thread(run_python, *arguments, "a", "--", "true")
     assert code == 75
-    assert "the grace period after a restart or failover lasts another" in stderr
+    assert "no locks are granted for another" in stderr
+    assert "the grace period after a restart or failover" in stderr

@@ -528,7 +528,10 @@ def _describe_login_error(message: str) -> str:
     if "HELLO must be called" in message or "Authentication required" in message:
         return "a password is required; set it in the URL, as in redis://:PASSWORD@HOST"
     if "HELLO" in message:
-        return f"{message}; if Redis is behind a proxy, set protocol=2"
+        return (
+            f"{message}; if Redis is behind a proxy, set protocol=2 in the URL or on the "
+            "redis-py client"
+        )
     return message
 
 

@@ -148,7 +148,7 @@ class Subscriber:
             )
             async with asyncio.timeout(self._request_timeout):
                 if not self.is_current:
-                    raise TransientError("the connection was lost before subscribing")
+                    raise TransientError("the connection was lost before the client subscribed")
                 await self._subscribe(borrowed)
             self.is_subscribed = True
             self._on_subscribed()

@@ -346,7 +346,8 @@ class SentinelMonitor:
         if self.address and all_failed and not self._has_warned:
             self._has_warned = True
             _log.warning(
-                "No Sentinel is responding for %r, using the last known primary. Errors: %s",
+                "No Sentinel is responding for service %r. The client will keep using the last "
+                "known primary. Errors: %s",
                 self._service,
                 self._describe_errors(),
             )

@@ -238,7 +238,7 @@ def _check_clock(facts: ServerFacts) -> _CheckResults:
     later = facts.clock_later or facts.clock
     step_s = abs(later.offset_s - offset_s)
     if step_s > _CLOCK_STEP_THRESHOLD_S + uncertainty_s + later.uncertainty_s:
-        yield "clock-step", f"jumped by {step_s:.1f} s during the check"
+        yield "clock-step", f"the clock jumped by {step_s:.1f} s during the check"
     elif abs(offset_s) > MAX_CLOCK_OFFSET_S + uncertainty_s:
         direction = "ahead of" if offset_s > 0 else "behind"
         yield "clock-offset", f"{abs(offset_s):.1f} s {direction} the local clock"
