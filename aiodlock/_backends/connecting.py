@@ -85,7 +85,7 @@ async def open_connection(
 
 
 async def run_connect(connect: Callable[[], Awaitable[_T]]) -> _T:
-    """Await `connect()`. If the event loop closes meanwhile, suppress the resulting error."""
+    """Await `connect()`. If it fails because the event loop has closed, raise `GeneratorExit`."""
     loop = asyncio.get_running_loop()
     try:
         return await connect()

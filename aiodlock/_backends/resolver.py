@@ -76,7 +76,7 @@ class AddressRotation:
         return self._addresses[0]
 
     def advance_past(self, address: ServerAddress) -> None:
-        """Switch to the next address after `address` fails, unless it is no longer current."""
+        """Switch to the next address if `address`, which has failed, is still the current one."""
         if address == self.current:
             self._addresses.rotate(-1)
 

@@ -200,8 +200,8 @@ class AcquireLoop:
             RuntimeError: The client was closed, the task already holds the lock and would wait
                 forever, or two Redlock nodes are the same server.
         """
-        # Only a limited number of this client's acquisitions may compete for one lock on the
-        # server, so each needs a slot. If this is the only acquisition, it already has a slot.
+        # The client limits how many of its tasks can wait on the server for the same lock. If other
+        # tasks in this client are also acquiring this lock, wait for a free slot in the limiter.
         if self._waiter_limiter.user_count > 1:
             await self._wait_for_waiter_slot()
         is_last_attempt = False
@@ -242,9 +242,9 @@ class AcquireLoop:
 
     def _raise_if_giving_up(self, *, is_last_attempt: bool) -> None:
         """Raise an error if the client should stop trying to acquire after a failed attempt."""
-        # If the caller set no timeout, the deadline is infinite, and only a long server outage ends
-        # the wait. The server may have recovered and responded to the last attempt, so check
-        # `_is_timed_out()` again before giving up.
+        # A wait with no timeout (an infinite deadline) makes its last attempt when the server has
+        # been down for `MAX_OUTAGE_S`. If the server responded to that attempt, the outage is over.
+        # `_is_timed_out()` then returns False, and the wait continues.
         if is_last_attempt and (self._deadline < math.inf or self._is_timed_out()):
             raise self._make_timeout_or_outage_error()
         # With wait_timeout=0, give up after one failed attempt. There are two exceptions, in which
@@ -270,9 +270,9 @@ class AcquireLoop:
     async def _wait_for_waiter_slot(self) -> None:
         """Wait behind the client's other waiters for this lock. Raises the same errors as `run`."""
         limiter = self._waiter_limiter
-        # After `hand_over()`, the waiters cannot get the lock until `adopt()` has taken it over and
-        # the new holder has released it. Queueing behind them would block `adopt()` until its
-        # ticket expired, so `adopt()` skips the queue.
+        # A lock that was handed over stays held until `adopt()` claims it, so the client's other
+        # waiters cannot get it first. If `adopt()` queued behind them, it would be stuck until the
+        # handed-over lease expired. It therefore skips the queue.
         if type(self.acquisition) is TicketAcquisition:
             limiter.acquire_beyond_limit()
             return
@@ -288,9 +288,9 @@ class AcquireLoop:
             limiter.admit_if_holder(waiter, holders)
         await self._wait_locally(waiter, self._deadline)
         if not (waiter.is_admitted or waiter.response or limiter.last_refusal):
-            # This task timed out while queued behind the client's other tasks. The server has not
-            # told any of them that the lock is held, so it may be free. Wait a little longer, until
-            # this task gets its turn or the server responds to one of the other tasks.
+            # This task timed out while queued behind the client's other tasks. The lock may still
+            # be free, because the server has not refused any of those tasks. Wait a little longer,
+            # until this task gets its turn or the server responds to one of the others.
             waiter = self._create_local_waiter(limiter, Lane.NEW)
             await self._wait_locally(waiter, clock.now() + LAST_ATTEMPT_TIMEOUT_S)
         if not waiter.is_admitted:
@@ -397,10 +397,10 @@ class AcquireLoop:
     ) -> LockTimeout | ServerUnreachable:
         """Build the error for an acquisition that gave up while it was queued inside this client.
 
-        A queued acquisition can give up early because of the result of another acquisition's
-        request. For example, one with `wait_timeout=0` gives up when the server tells the task
-        ahead of it that the lock is held. `response` is the result of that request, or None if
-        this acquisition timed out instead.
+        A queued acquisition can give up early if another task's request is refused or fails. For
+        example, an acquisition with `wait_timeout=0` gives up as soon as the server tells the task
+        ahead of it that the lock is held. `response` is the refusal or error that the other task
+        received, or None if this acquisition timed out.
         """
         name, limiter = self.acquisition.name, self._waiter_limiter
         requests = self._context.request_limiters[self._backend.get_shard(name)]
@@ -641,9 +641,9 @@ class QueuedAcquireLoop(AcquireLoop):
             delay = clock.apply_jitter(max_delay, random.random())
         refused = self._last_refusal
         # The server sends no notification when a lease expires, so the first waiter in the queue
-        # polls at the expiry time. For the locks of `LockClient.run` and `LockClient.partition`
-        # (`is_standby`), the other waiters poll at that time too. If one of their polls arrives
-        # first, the server notices the expiry and notifies the first waiter.
+        # polls at the expiry time. Standbys (the waiters in `LockClient.run` and
+        # `LockClient.partition`) poll at that time even if they are not first in the queue. Any
+        # poll makes the server notice the expiry and notify the first waiter.
         if refused and refused.ttl_left is not None and (refused.queue_position == 0 or is_standby):
             delay = min(delay, refused.ttl_left + _EXPIRY_SLACK_S)
         return delay

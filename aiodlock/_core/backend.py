@@ -616,9 +616,10 @@ class SupportsHandOver(Backend[StateT]):
     async def hand_over(
         self, lease: LeaseRef[StateT], ticket: str, *, ttl_ms: int, timeout: float
     ) -> NotOwned | None:
-        """Reserve the lock for `ttl_ms` milliseconds for the process that adopts `ticket`.
+        """End `lease`, and reserve the lock so that another process can adopt it with `ticket`.
 
-        This ends `lease`. Returns `NotOwned` if `lease` no longer holds the lock.
+        The reservation lasts `ttl_ms` milliseconds. Returns `NotOwned` if `lease` no longer holds
+        the lock.
         """
 
 

@@ -144,9 +144,9 @@ class Call(Generic[_T]):
         """
 
         async def cancel_and_undo() -> None:
-            # The event loop starts calls in the order in which they were submitted, so the function
-            # cannot still be waiting to start. If `_task` is None, the function has finished or
-            # was never submitted.
+            # The event loop starts calls in the order in which they were submitted. If the function
+            # was submitted, it therefore started before `cancel_and_undo`. So `_task` is None only
+            # if the function has finished or was never submitted.
             if self._task is not None and self._task.cancel():
                 await asyncio.wait((self._task,))
             if self._has_result and undo is not None:

@@ -293,10 +293,9 @@ class WaiterLimiter(Limiter):
     def dismiss_when_blocked(self, waiter: LocalWaiter) -> None:
         """Make a waiter with wait_timeout=0 give up as soon as an earlier waiter is refused.
 
-        Such a waiter must not give up just because all of the limiter's slots are taken, since it
-        may still be able to get the lock. For example, it and the tasks ahead of it may all be
-        readers. It therefore waits for a slot, unless the server refuses the lock to one of those
-        tasks.
+        A full limiter does not mean that the lock is unavailable. For example, all of the waiters
+        may be readers, which can share the lock. Even with wait_timeout=0, a waiter therefore waits
+        for a slot until an earlier waiter finds that it has to wait for the lock.
         """
         if self._non_blocking is None:
             self._non_blocking = {}

@@ -350,9 +350,9 @@ class LeaseController:
         """Implement `Lease.guard`."""
         backend = self.get_guard_backend()
         self.check_event_loop()
-        # When a lease is lost, the task that holds it is normally cancelled. If that same task
-        # called `guard()`, a cancellation would interrupt the rollback of its transaction. In that
-        # case, only raise an exception and do not cancel the task.
+        # If the lease turns out to be lost, this method raises an error, and the caller rolls back
+        # its transaction. Losing a lease normally also cancels the task that holds it. Do not
+        # cancel that task if it is the caller, because that would interrupt the rollback.
         cancel_scopes = self.owner is not get_current_owner()
         if self.expire_if_overdue(cancel_scopes=cancel_scopes):
             failure = f"Failed to set up a transaction guard for lock {self.name!r}"
@@ -517,8 +517,8 @@ class LeaseController:
             self.expire_if_overdue(cancel_scopes=False)
             self.background.start(self._release(), "releasing", self.name)
 
-        # After a fork, the child process marks every inherited lease as finished. This check
-        # therefore also keeps the child from scheduling a release on its parent's event loop.
+        # A forked child process must not schedule a release on its parent's event loop. The child
+        # marks every lease that it inherits as finished, so this check covers that case too.
         if self.is_finished:
             return
         if self.loop.is_running():

@@ -280,9 +280,9 @@ class Lock:
 
     async def _break_lease(self, current_value: str) -> bool:
         parsed = tokens.parse_lock_value(current_value)
-        # The owner token normally identifies the lease to remove. However, a lock in cooldown has a
-        # placeholder owner token, which the client reuses for every cooldown. If this request were
-        # delayed, that token could match a later cooldown, so match the lock's whole value instead.
+        # The owner token normally identifies the lease to remove. However, a client uses the same
+        # placeholder owner token for all of its cooldowns, so a delayed request could end a later
+        # cooldown by mistake. If the lock is in cooldown, match its whole value instead.
         token = (
             parsed.owner_token
             if parsed and not tokens.is_cooldown(current_value)
@@ -394,9 +394,9 @@ def pop_entry_for_exiting_block(
     """
     if len(entries) == 1:
         return entries.pop()
-    # An entry's owner is the task that entered the block. If that task is garbage-collected, the
-    # block exits without being able to await, and the current task is an unrelated one. The entry's
-    # weak reference to its owner is already cleared, so look for an entry whose owner is None.
+    # An entry's owner is the task that entered the block, which is normally the current task. If
+    # the block cannot await, however, it is exiting because its task is being garbage-collected.
+    # Entries refer to their owners weakly, so in that case look for an entry whose owner is None.
     owner = get_current_owner() if can_await_during_exit(error) else None
     for index in range(len(entries) - 1, -1, -1):
         if get_owner(entries[index]) is owner:

@@ -173,12 +173,12 @@ class ClientRuntime:
         The cleanup normally runs in the background. This method waits for it in two cases:
 
         - The caller was cancelled.
-        - The caller requested a lock that it already holds. The leftover queue entry would block
-          the caller's next attempt.
+        - The caller requested a lock that it already holds. This cleanup is urgent, because the
+          leftover queue entry would block the caller's next attempt.
 
-        If many acquisitions fail at once, their cleanup requests could delay lease extensions. Once
-        `waiters_per_lock` cleanups are running, further ones are therefore postponed, and this
-        method returns without waiting. A cleanup in the second case above is never postponed.
+        Too many concurrent cleanups could delay lease extensions. If `waiters_per_lock` cleanups
+        are already running and this one is not urgent, the method postpones it and returns
+        immediately, even if the caller was cancelled.
         """
         acquisition = acquire_loop.acquisition
         if not acquisition.needs_release or get_running_loop_or_none() is not self.loop:

@@ -60,9 +60,9 @@ class LeaseScope:
         # Use a weak reference, so that a long-lived lock does not keep an abandoned task alive.
         #
         # When such a task is garbage-collected, its coroutine is closed, which exits the block.
-        # `pop_entry_for_exiting_block` then finds the block by looking for a cleared reference.
-        # Python 3.15 and later clear the reference before closing the coroutine only if the
-        # reference has a callback, so pass a callback that does nothing.
+        # To identify the block, `pop_entry_for_exiting_block` needs this reference to return None
+        # by then. In Python 3.15 and later, only weak references that have a callback are cleared
+        # that early, so pass a callback that does nothing.
         self._task = weakref.ref(task, lambda _: None)
         caller = blocking_caller.get()
         self._owner: Callable[[], object] = self._task if caller is None else weakref.ref(caller)
@@ -187,8 +187,10 @@ class LeaseScope:
 
         If the block raised an exception, re-raising `cancelled` would replace that exception.
         Instead, this method cancels the task again in the next iteration of the event loop, without
-        changing `Task.cancelling()`. It skips this step if `Task.uncancel()` has withdrawn the
-        original cancellation by then, as an expired `asyncio.timeout` does when it exits.
+        changing `Task.cancelling()`.
+
+        The task is not cancelled again if the original cancellation has been withdrawn by then. For
+        example, an expired `asyncio.timeout` calls `Task.uncancel()` when its block exits.
 
         Does nothing inside a cancelled AnyIO scope, because AnyIO keeps cancelling the task anyway.
         """

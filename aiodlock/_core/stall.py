@@ -12,10 +12,11 @@ The two threads share only the following state, which a mutex protects:
 Everything else about a lease belongs to the client's event loop. In particular, the guard never
 marks a lease as lost and never calls an observer. It only moves the deadline.
 
-A signal handler or a finalizer can run in a thread that holds the mutex. If it calls the blocking
-client, that thread waits for the background loop. If the background loop were blocked on the mutex,
-the two would deadlock. While the guard waits for the mutex, it therefore lets the background loop
-run other tasks. To avoid similar deadlocks, checking an unexpired lease does not take the mutex.
+A signal handler or a finalizer can interrupt a thread that holds the mutex and call the blocking
+client. The thread then waits for the background loop while still holding the mutex. If the guard
+blocked that loop to wait for the mutex, the two threads would deadlock. The guard therefore waits
+for the mutex asynchronously. To avoid similar deadlocks, checking an unexpired lease does not take
+the mutex.
 
 The guard and the client use different connections, so an extension from the guard can reach the
 server after the client has released the lease or handed it over. That is harmless. The server
@@ -216,7 +217,7 @@ class StallGuard:
         # For each lease that is being extended, the time at which to retry if no reply has arrived.
         self._retry_at: dict[LeaseController, float] = {}
         # The warnings about a blocked event loop and a failed extension are each logged only once
-        # per stall. These attributes hold the start time of the last stall that caused the warning.
+        # per stall. For each warning, store the start time of the stall that last triggered it.
         self._stall_logged_at = self._failure_logged_at = -math.inf
 
         # A task copies the current context variables and keeps their values alive. Start the
@@ -331,9 +332,9 @@ class StallGuard:
         async with _locked_async():
             thread_id, leases = self._thread_id, self._leases.copy()
             overdue = [each for each in leases if leases[each].is_overdue(each.options.ttl)]
-        # A batch must finish before any of its leases expires, even if the others have much more
-        # time left. Therefore, put leases in the same batch only if their remaining times are
-        # within a factor of two of each other.
+        # The lease that expires first determines the timeout of its whole batch. To keep that lease
+        # from forcing a short timeout on leases with much more time left, batch leases together
+        # only if their remaining times are within a factor of two of each other.
         groups: dict[tuple[int, int], list[_LeaseCopy]] = defaultdict(list)
         now = clock.now()
         for controller in overdue:
@@ -355,8 +356,9 @@ class StallGuard:
         # with the blocking code for the GIL. Let it run until the earliest deadline in the batch.
         # If there is no response halfway to that deadline, a retry is sent in parallel.
         #
-        # A batch returns all of its results at once, so one slow response delays the others. Give
-        # a retry only half of the remaining time, so that it returns before any lease expires.
+        # A retry times out after half of the remaining time. The backend returns the results for a
+        # batch all at once, so with a longer timeout, one slow response could hold back the other
+        # results until their leases had expired.
         is_retry = any(lease.controller in self._retry_at for lease in batch)
         self._retry_at.update((lease.controller, now + remaining / 2) for lease in batch)
         task = asyncio.create_task(

@@ -58,7 +58,7 @@ class LeaseStateMachine:
         return self.deadline - clock.now()
 
     def begin_extension(self, ttl: float) -> ExtendRequest:
-        """Mark an extension as pending, and return a request for `ttl`, limited by `max_hold`."""
+        """Mark an extension as pending, and return the request to send (see `make_request`)."""
         self._extension_pending = True
         return self.make_request(ttl)
 
@@ -113,11 +113,11 @@ class LeaseStateMachine:
         return True
 
     def on_release_rejected(self, current_value: str | None) -> None:
-        """Handle a release request that found that the server no longer had the lease.
+        """Update the state after a release fails because the server no longer has the lease.
 
-        If the lease's deadline has not passed, the state changes from "released" to "lost".
-        Otherwise, it stays "released", because the lease may have expired only after the
-        `async with` block ended, while the request was in flight.
+        The state was set to "released" before the request was sent. If the lease's deadline has not
+        passed, the lease should still have existed, so the state changes to "lost". Otherwise, it
+        stays "released", because the lease may simply have expired while the request was in flight.
         """
         if self.state == "released" and self.remaining > 0:
             self.state, self.reason = "lost", self.classify_loss(current_value)

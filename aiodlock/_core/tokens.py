@@ -285,6 +285,7 @@ def is_ticket(value: str) -> bool:
     """Return whether `value` is a hand-over ticket (a lock's value until `adopt()` is called)."""
     owner_token, _, fencing_token = value.rpartition("/")
     # An owner token normally ends in a secret number. While a lock is in cooldown, its owner token
-    # ends in ":0" instead, so anyone could guess the token and forge a ticket. Reject such tickets.
+    # ends in ":0" instead, so anyone could guess the token and use it to forge a ticket. A value
+    # whose owner token ends in ":0" therefore never counts as a ticket.
     is_secret = parse_lock_value(value) is not None and not owner_token.endswith(":0")
     return is_secret and fencing_token.startswith("0") and fencing_token != "0"

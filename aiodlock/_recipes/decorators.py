@@ -76,10 +76,10 @@ class NameTemplate:
                 converted = _FORMATTER.convert_field(value, conversion)
                 text = format(converted, (spec or "").format_map(bound.arguments))
                 name += self._sanitize_field(index, value, text)
-        # Every process must build the same name. That fails if a field's text includes a memory
-        # address, as in "<Order object at 0x7f3a5c2e1d90>", or if the field is a set, whose order
-        # varies between processes. A set is formatted as "{'a', 'b'}", so also check the fields if
-        # the name contains "{".
+        # Every process must build the same lock name. The names can differ if a field's text
+        # includes a memory address, as in "<Order object at 0x7f3a5c2e1d90>", or if the field is a
+        # set, whose order varies between processes. A "{" in the name may come from a set, because
+        # sets are formatted as "{'a', 'b'}".
         if has_memory_address(name) or "{" in name:
             self._reject_process_dependent_fields(name, bound.arguments)
         return name
@@ -214,8 +214,8 @@ class NameFunction:
         """Return the lock name for a call with these arguments.
 
         Raises:
-            TypeError: The name is not a string, or it contains a formatted set, whose order differs
-                between processes.
+            TypeError: The name is not a string, or it includes an argument that is a set. The order
+                of a set's items differs between processes, so the name would differ too.
             TypeError, ValueError: `shares_results` is true, and unrelated calls could produce the
                 same name by accident (for example, an empty name).
         """

@@ -152,8 +152,8 @@ class JobRunner:
         if refused.ttl_left is None or not tokens.is_cooldown(refused.value):
             return
         if clock.now() + refused.ttl_left + _TTL_ROUNDING_S >= self._pending_cooldown_until:
-            # The cooldown on the server ends no earlier than the one that this instance last
-            # requested, so there is no need to repeat that request.
+            # This instance requested a cooldown and would resend the request if it had been lost.
+            # The server already has a cooldown that ends at least as late, so forget the request.
             self._pending_cooldown_until = -math.inf
         is_too_long = refused.ttl_left > self._retry.maximum + COOLDOWN_TOLERANCE_S
         if self._every is None and is_too_long and not self._has_warned:

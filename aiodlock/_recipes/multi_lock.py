@@ -17,9 +17,9 @@ from .._core.lock import Lock, pop_entry_for_exiting_block
 from .._core.scope import LeaseScope, start_releases
 from .._core.tasks import can_await_during_exit
 
-# When `wait_timeout` runs out, the remaining locks may be free, so each is still tried once with
-# this short timeout. These attempts must start within `LAST_ATTEMPT_TIMEOUT_S` seconds after the
-# deadline. Otherwise, `LockTimeout` is raised.
+# If `wait_timeout` runs out partway through a multi-lock, the remaining locks may still be free, so
+# each is tried once with this short timeout. Once `wait_timeout` has been exceeded by more than
+# `LAST_ATTEMPT_TIMEOUT_S`, no more locks are tried and `LockTimeout` is raised.
 _MIN_WAIT_TIMEOUT_S: Final = 0.001
 
 

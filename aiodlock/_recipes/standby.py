@@ -128,9 +128,9 @@ class CooldownShortener:
             # three cases:
             # - etcd does not record when a lock was acquired.
             # - With Redlock, the clocks of the nodes may differ.
-            # - If a reply is lost, a run can start up to one TTL after the lock was acquired. So if
-            #   the cooldown ends within `every` plus one TTL of the acquisition, the cause may be a
-            #   late start rather than a change to `every`.
+            # - The cooldown ends at most one TTL later than expected. The run may simply have
+            #   started late, because a lost reply can delay the start by up to one TTL after the
+            #   lock is acquired.
             age = holder.held_for or 0.0
             if snapshot.votes or age + ttl_left <= self._every + self._lock.ttl:
                 age = 0.0

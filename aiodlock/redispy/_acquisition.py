@@ -172,8 +172,9 @@ class RedisPyAcquisition:
             self._client, _SETTLE_SCRIPT, self._key, self._claim_token, self.token, ttl_ms
         )
         # A reply of 2 means that the key already contained `self.token`. Either this request was
-        # sent twice, or our claim expired and another client acquired the lock with the same token.
-        # The claim cannot expire before `claim_deadline`, so until then a reply of 2 means success.
+        # sent twice, or our temporary token (the claim) expired and another client acquired the
+        # lock with the same `token` value. The claim cannot expire before `claim_deadline`, so
+        # until then a reply of 2 means success.
         if reply.value == 1 or (reply.value == 2 and clock.now() < claim_deadline):
             return None
         return 0.0

@@ -341,9 +341,9 @@ def _close_discarded_client(async_client: aiodlock.LockClient) -> None:
     Otherwise, the background loop would keep the connections open forever.
     """
     if (runtime := get_runtime(async_client)) is not None:
-        # Leases may have been garbage-collected along with the blocking client. They must be left
-        # to expire, but closing the async client now would release them. Wait until their
-        # finalizers have removed them from the async client, and then close it.
+        # Leases may have been garbage-collected along with the blocking client. Such leases must
+        # expire instead of being released, but `aclose()` releases every lease that the async
+        # client still tracks. Delay the call until the leases' finalizers have unregistered them.
         close = background_loop.Call(async_client.aclose)
         runtime.loop.call_soon_threadsafe(runtime.call_when_idle, close.start)
 

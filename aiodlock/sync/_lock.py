@@ -304,9 +304,9 @@ class Lock(_bridge.BlockingContextManager[Lease]):
     acquisition, and raises the same errors as `acquire`.
 
     If several `with lock` blocks are active on the same object, each block must end in the thread
-    that entered it. If only one block is active, it may end in any thread. A block inside a
-    generator can end in a different thread if that thread resumes or closes the generator. In a
-    generator, therefore, use `with lock.acquire()` or a lock object that is not shared.
+    that entered it. A block inside a generator can break this rule, because another thread may
+    resume or close the generator. In a generator, use `with lock.acquire()` or a lock object that
+    is not shared. If only one block is active on the object, it may end in any thread.
     """
 
     def __init__(self, async_lock: aiodlock.Lock, lease_factory: LeaseFactory) -> None:

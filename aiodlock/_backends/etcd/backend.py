@@ -228,8 +228,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         if isinstance(result, Granted):
             return result
         remaining = await self._lease_pool.time_to_live(result.holder.lease_id)
-        # A newly elected etcd leader reports a remaining TTL of zero for leases that it has not
-        # loaded yet. Zero therefore does not prove that a cooldown has ended, so skip the check.
+        # Remove a cooldown that has ended but is still stored in etcd. Skip this if etcd reports a
+        # TTL of zero, because a new etcd leader also reports zero for leases it has not loaded yet.
         if remaining and result.holder.is_cooldown:
             remaining = self._cooldowns.observe(result.holder.lease_id, remaining)
             if remaining <= 0:

@@ -7,10 +7,10 @@ This module never retries a request that etcd may already have applied, because 
 knows whether it is safe to apply the request twice.
 
 Normally, a request that finds no idle connection opens a new one. On a slow network, the request
-can time out before that connection is open. The client then tries to connect in a background task,
-using the longer connect timeout. If the task connects, but slowly, the client switches to opening
-all new connections in the background, and requests wait for them. The client switches back as soon
-as a background task connects quickly or fails.
+can time out before that connection is open. The client then tries again in a background task, which
+uses the connect timeout instead of the shorter request timeout. If that attempt succeeds but is
+slow, the client opens later connections in the background too, and requests wait for them. Requests
+go back to opening their own connections once a background attempt is fast or fails.
 """
 
 from __future__ import annotations
@@ -176,7 +176,7 @@ class EtcdGateway:
         async with self._send_with_failover("/version") as response:
             version = extract_server_version((await response.read()).decode(errors="replace"))
         self._checked_member = response.member
-        # A concurrent call may have logged the warning and cleared `_should_check_version` by now.
+        # Check the flag again, because another task may have logged the warning during the request.
         if self._should_check_version and version and has_known_bugs(version):
             self._should_check_version = False
             _log.warning(

@@ -84,9 +84,9 @@ class EtcdContender:
         # The etcd lease that the key is attached to. None if there is no key, or if a request to
         # move the key to another lease got no response.
         self.lease: EtcdLease | None = None
-        # The etcd lease of an unanswered request to create the key. etcd may still run that request
-        # later. Revoking the etcd lease ensures that the request leaves no key behind, so it is
-        # revoked before the next attempt, or when this contender is released.
+        # If a request to create the key gets no response, etcd may still create the key later. This
+        # is the etcd lease that the key would be attached to. To leave no key behind, the client
+        # revokes this lease before the next attempt, or when this contender is released.
         self._in_doubt_lease: EtcdLease | None = None
         # The time at which the lock expires, as of the latest grant or extension. The lock's key in
         # etcd must exist at least until then.
@@ -329,10 +329,10 @@ class EtcdContender:
     async def _replace_outdated_lease(self, ttl: float, valid_until: float) -> bool:
         """Move the key to a new etcd lease if its lease was granted by a former etcd leader.
 
-        A former leader may wrongly revoke such a lease (see `lease_pool.py`). The client detects a
-        new leader from the Raft term (the election number) in etcd's replies, but only the reply to
-        a linearizable request is sure to be up to date. A lock holder must therefore make such a
-        request before calling this method.
+        A former leader may wrongly revoke the leases that it granted (see `lease_pool.py`). The
+        client detects a change of leader from the Raft term (the election number) in etcd's
+        replies. Only a linearizable request is guaranteed to return the current term, so a lock
+        holder must make one before calling this method.
 
         If etcd elects another leader during the move, the key is moved again. All of the moves
         together must finish within the request timeout.

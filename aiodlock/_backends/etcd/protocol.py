@@ -176,13 +176,12 @@ class HttpClient:
 
         The `async with` block is entered when the response headers arrive.
 
-        Connecting may take up to `state.timeout` seconds. Once connected, the time limit for the
-        request and its response is:
+        Connecting may take up to `state.timeout` seconds. The request and its response may then
+        take another `state.timeout` seconds, with two exceptions:
 
-        - None, for a streaming request.
-        - `reuse_timeout` seconds, if another task used the connection last. A firewall may have
-          dropped the idle connection, and this shorter limit detects that sooner.
-        - Another `state.timeout` seconds, in all other cases.
+        - A streaming request has no time limit.
+        - If the connection is left over from another task, it may have been idle for so long that a
+          firewall has dropped it. To detect this sooner, the shorter `reuse_timeout` applies.
         """
         connector, task, limit = (
             self._connector,

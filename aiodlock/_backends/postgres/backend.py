@@ -177,8 +177,8 @@ class PostgresBackend(
             else self._request(make_call(), timeout)
         )
         # If an earlier `hand_over()` request got no reply, the server may have reserved the lock
-        # for another process. Release that reservation too. The lease must be released first,
-        # because a delayed request can still create the reservation while the lease exists.
+        # for another process. Release that reservation too. Do this after releasing the lease,
+        # because until then a delayed `hand_over()` request could still create the reservation.
         if acquisition.handed_over is not None:
             await self.release(
                 acquisition.handed_over, timeout=timeout, cooldown_until=cooldown_until, retry=retry
@@ -232,9 +232,9 @@ class PostgresBackend(
         timeout: float,
     ) -> NotOwned | None:
         acquisition, state = lease.acquisition, lease.acquisition.get_backend_state()
-        # This request ends the lease, just as a release does. If no response arrives, a later
-        # `release()` may find the lease gone and wrongly conclude that it was lost. To prevent
-        # that, count this request as a release attempt until its response arrives.
+        # This request ends the lease, just as a release does. If the request succeeds but gets no
+        # response, a later `release()` would find the lease gone and wrongly report it as lost. To
+        # prevent that, count this request as a release attempt until its response arrives.
         state.release_count += 1
         reply = await self._request_with_retry(
             lambda: self._build_lease_call(lease, operation, duration_ms, payload), timeout
@@ -340,11 +340,11 @@ class PostgresBackend(
 
     @property
     def is_subscribed(self) -> bool:
-        # Waiters poll frequently while this property is False. Behind a connection pooler, it would
-        # always be False, because notifications are unavailable. With more waiters than fit in one
-        # batch of requests, all that polling would delay the waiter whose turn is next. Return True
-        # in that case, so that the waiters poll less often. This client's first waiter for each
-        # lock still polls frequently, because `HeadWaiterPoller` wakes it.
+        # Waiters poll frequently while this property is False. Behind a connection pooler, the
+        # client can never subscribe to notifications. If it also has more waiters than fit in one
+        # batch of requests, their polls would delay the waiter whose turn is next. In that case,
+        # pretend to be subscribed so that the waiters poll less often. This client's first waiter
+        # for each lock still polls frequently, because `HeadWaiterPoller` wakes it.
         return self._batcher.is_subscribed or (
             self._batcher.is_pooled and len(self._waiters) > MAX_BATCH_SIZE
         )

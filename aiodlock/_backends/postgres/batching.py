@@ -274,7 +274,7 @@ class RequestBatcher:
         # that its client has disconnected. Each timed-out request could thus leave a process
         # running. On a direct connection, set `statement_timeout` to prevent that. Behind a
         # connection pooler, that setting would also affect other applications that share the
-        # session. In that case, find the timed-out requests that are still running and cancel them.
+        # session, so cancel any timed-out requests that are still running instead.
         if is_pooled:
             with suppress(asyncpg.InsufficientPrivilegeError):
                 await connection.execute(_CANCEL_ABANDONED, statement, timeout_ms)

@@ -236,9 +236,8 @@ class RedisBackend(
                 on_lost=self._wake_all_waiters,
             )
         # The client subscribes to a limited number of channels on each node. Once the limit is
-        # reached, adding a channel means evicting another. A waiter may evict a channel only after
-        # its first failed attempt to acquire the lock. Otherwise, waiters would evict each other's
-        # channels on every poll.
+        # reached, adding a channel means evicting another. To keep waiters from evicting each
+        # other's channels on every poll, a waiter may evict one only the first time it subscribes.
         self._shard_subscribers[node].add(
             build_shard_channel(self._prefix, self._client_id, key),
             evict=token not in self._subscribed_tokens,
@@ -351,9 +350,9 @@ class RedisBackend(
         self, lease: LeaseRef[AcquisitionState], call: ScriptCall, timeout: float
     ) -> NotOwned | None:
         state = self._context.get_or_create_state(lease.acquisition)
-        # If this request ends the lease but no reply arrives, the caller may still call `release()`
-        # and find the lease gone. `release()` reports that as a lost lease unless there was an
-        # earlier release attempt. So count this request as a release attempt until it gets a reply.
+        # This request ends the lease, just as a release does. If its reply is lost, a later
+        # `release()` may find the lease gone and wrongly report it as lost. To prevent that,
+        # count this request as a release attempt until its reply arrives.
         state.release_count += 1
         try:
             is_owned, current_value = await self._executor.execute(call, timeout, retry=True)
@@ -431,9 +430,8 @@ class RedisBackend(
         if len(self._unconfirmed_releases) > _MAX_UNCONFIRMED_RELEASES:
             del self._unconfirmed_releases[next(iter(self._unconfirmed_releases))]
 
-    # The connection calls the methods below as soon as it reads a reply or a Pub/Sub message. They
-    # do not depend on the task that sent the request, so the next waiter is woken even if that task
-    # has been cancelled.
+    # The connection calls the methods below as soon as it reads a reply or a Pub/Sub message. As a
+    # result, a reply wakes the next waiter even if the task that sent the request was cancelled.
 
     def _wake_holder_after_release(self, status: int, current_value: str) -> None:
         if status == 0:
@@ -442,10 +440,10 @@ class RedisBackend(
             self._wake_waiter(tokens.parse_owner_token(current_value))
 
     def _wake_holder_if_waiting(self, current_value: str | None) -> None:
-        """If a server reply shows that one of this client's waiters holds the lock, wake it.
+        """Wake one of this client's waiters if a reply shows that it has been granted the lock.
 
-        The server also notifies that waiter through Pub/Sub. `acquire` uses `_notified_tokens` to
-        detect a missing notification, so this method must not add the waiter to that set.
+        Unlike `_wake_waiter`, this method does not add the waiter to `_notified_tokens`. Doing so
+        would prevent `acquire` from noticing that the waiter's Pub/Sub notification never arrived.
         """
         if waiter := self._waiters.get(tokens.parse_owner_token(current_value or "")):
             waiter.wake()
@@ -453,12 +451,11 @@ class RedisBackend(
     def _wake_waiter(self, token: str) -> None:
         """Wake the waiter with owner token `token`, so that it polls the server.
 
-        A notification does not prove that the waiter was granted the lock, because any Redis client
-        can publish one.
+        The waiter must poll to confirm that it was granted the lock, because any Redis client can
+        publish a fake notification.
 
-        A waiter that gives up sends a release request to leave the queue. If that request failed,
-        the server may have granted the lock to a waiter that no longer exists. In that case, retry
-        the release.
+        The waiter may already have given up and sent a release request to leave the queue. If that
+        request failed, the server may still have granted it the lock, so retry the release.
         """
         if waiter := self._waiters.get(token):
             self._notified_tokens.add(token)

@@ -93,8 +93,8 @@ _GRACE_PERIOD_PATTERN: Final = re.compile(r"GRACEPERIOD (\d+)")
 # request could restore a lease that was already released.
 _MAX_RESTORE_DELAY_S: Final = 30.0
 # A force-release takes two requests. The first writes a key that stops the holder from restoring
-# the lease, and the second releases the lease. The key must outlast the lease, which the holder may
-# extend between the two requests. This margin is therefore added to the key's TTL.
+# the lease, and the second releases the lease. The holder may extend the lease between the two
+# requests. This margin is added to the key's TTL so that the key still outlasts the lease.
 _REVOKED_MARGIN_S: Final = 60.0
 _RESTORED: Final = 1
 _OUT_OF_DATE: Final = 2

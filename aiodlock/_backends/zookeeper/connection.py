@@ -4,12 +4,11 @@ If the ZooKeeper leader hears nothing from a session for the session timeout, it
 and deletes its znodes. The client sends pings from the event loop. If the event loop is blocked,
 the session therefore expires and its locks are freed, just as a lease would expire.
 
-A ping keeps the session alive only if the leader learns of it. The client may be connected to a
-follower, which answers pings itself and reports them to the leader twice per tick (the server's
-`tickTime`). A follower answers pings even when it is cut off from the leader, so a reply is not
-enough. A successful write, however, proves that the follower can reach the leader. The client
-therefore relies on a ping only after it sends a write at least half a tick later, and that write
-succeeds.
+A ping keeps the session alive only if the leader learns of it. A follower answers pings itself,
+even when it is cut off from the leader, so a reply does not prove that the leader knows of the
+ping. The follower reports pings to the leader every half tick (a tick is the server's `tickTime`).
+To confirm that a ping was reported, the client waits at least half a tick and then sends a write,
+which can succeed only if the follower can reach the leader.
 """
 
 from __future__ import annotations
@@ -40,8 +39,9 @@ from .protocol import RequestDeniedError, ZooKeeperConnection
 #   most half of the server's `tickTime`, and a session timeout is at least twice `tickTime`.
 _PING_LAG_RATIO, _LEASE_RATIO = 1 / 4, 2 / 3
 # If the client requests too long a session timeout, the server grants `maxSessionTimeout` instead.
-# This maximum is much longer than `tickTime`, so the safety margin can be smaller. A ping needs at
-# most 1/8 of the timeout to reach the leader, and a lease's TTL may be up to 3/4 of the timeout.
+# This maximum is assumed to be at least 4 times `tickTime` (the default is 20 times), so a ping
+# reaches the leader within 1/8 of the timeout. The safety margin can then be smaller, and a lease's
+# TTL may be up to 3/4 of the timeout.
 _CAPPED_PING_LAG_RATIO, _CAPPED_LEASE_RATIO = 1 / 8, 3 / 4
 _PINGS_PER_TIMEOUT: Final = 16
 _MAX_TIMEOUT_MS: Final = 0x7FFFFFFF
@@ -299,9 +299,8 @@ class ZooKeeperSession:
             reply.read_bytes(reply.read_int())
         )
         self.timeout_ms = min(timeout_ms, self.timeout_ms or timeout_ms)
-        # `_pings` is used only to estimate when the ZooKeeper leader last heard from this session.
-        # A successful handshake always reaches the leader and is more recent than those pings, so
-        # they are no longer needed.
+        # A successful handshake proves that the ZooKeeper leader has heard from this session since
+        # `sent_at`. Earlier pings could only confirm an earlier time, so discard them.
         self._confirmed_at = sent_at
         self._pings.clear()
 

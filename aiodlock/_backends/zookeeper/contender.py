@@ -323,7 +323,8 @@ class ZooKeeperContender:
     ) -> None:
         # An earlier write got no reply, and the server may not have applied it yet. Reading the
         # queue now could miss that write, so first send a dummy write to a znode that does not
-        # exist. ZooKeeper processes the earlier write, the dummy write and the read in that order.
+        # exist. ZooKeeper processes writes in order and answers the read only after the dummy
+        # write, so the read sees the effect of the earlier write.
         connection.request(_pack_touch(queue, self.znode_prefix))
         await queue.refresh(connection)
         self._znode = next(filter(self._is_own_znode, queue.znodes), None)

@@ -115,9 +115,9 @@ class TickRecords:
                 if response.is_grace_period
                 else f"another instance is writing {name!r}"
             )
-        # A record is a lock in cooldown, so it exists only if the release above succeeded. If the
-        # release was retried and found no lock to release, assume that the first attempt succeeded
-        # but its response was lost.
+        # The release above is what stores the record, by putting the lock into a cooldown. If the
+        # release fails, so does the write. If a retried release finds no lock, however, assume that
+        # the first attempt succeeded and only its response was lost.
         if released is None or not (released.removed or released.was_retried):
             raise TransientError(
                 f"{name!r}, which stores the last run time, expired or was deleted during the write"

@@ -40,9 +40,9 @@ _DEFAULT_GRACE_S: Final = 300.0
 # next run therefore wakes up at this interval to check the time.
 _CLOCK_CHECK_INTERVAL_S: Final = 1.0
 _RECORD_RETRY_DELAY_S: Final = 1.0
-# The server keeps the record of a completed run until this long after the next run is due. This
-# lets a service that restarts after an outage log which runs it missed. To prevent duplicate runs,
-# the value must be at least `MAX_CLOCK_SKEW_S`.
+# How long the server keeps the record of a completed run, counted from when the next run is due.
+# After an outage, a service uses the record to report the runs that it missed. The value must be at
+# least `MAX_CLOCK_SKEW_S`, or an instance whose clock is behind could repeat a completed run.
 _RECORD_RETENTION_S: Final = _DAY_S
 
 
@@ -165,9 +165,10 @@ class CronRunner(JobRunner):
     async def _find_tick_to_run(self) -> int | None:
         """Return the scheduled time of the run that is due, or None. Log any missed runs."""
         recorded = await self._records.read(self._runtime.backend, time.time())
-        # Another instance may have completed a later run, so move `_handled_until` forward to the
-        # recorded time. On the first read, also allow it to move backward, so that any runs that
-        # were missed while the service was down are found and logged.
+        # `recorded` is the scheduled time of the last run recorded on the server. If another
+        # instance has completed a run after `_handled_until`, move `_handled_until` forward.
+        # On the first read, use `recorded` even if it is earlier than `_handled_until`, so that
+        # runs missed while the service was down are found and logged.
         if recorded > (self._handled_until if self._has_read_records else -math.inf):
             self._handled_until = recorded
         if not self._has_read_records and self._may_record_expire_too_soon(recorded):
@@ -182,10 +183,10 @@ class CronRunner(JobRunner):
     def _may_record_expire_too_soon(self, recorded: float) -> bool:
         """Return whether the record of the run at `recorded` must be written again.
 
-        A record expires one day after the next run is due, according to the schedule in use when
-        the record was written. If the schedule has since changed, for example from hourly to
-        weekly, the record may expire while a completed run is still less than `grace` seconds old.
-        An instance that starts at that point would find no record and repeat the run.
+        An instance starts any run that was due within the last `grace` seconds, unless a record
+        shows that the run completed. A record is set to expire one day after the next run is due.
+        If the schedule then changes, for example from hourly to weekly, and `grace` is long, the
+        record can expire too soon. An instance that starts after that would repeat the run.
         """
         now = time.time()
         tick = self._schedule.find_due(now - self._grace, now, self._grace).to_run
@@ -209,10 +210,9 @@ class CronRunner(JobRunner):
         """Record the last successful run on the server, unless it has already been recorded.
 
         If the server is unreachable or denies access, keep retrying while holding the job's lock.
-        Releasing the lock first would let another instance repeat the run. Give up and raise the
-        error once one TTL has passed and the run can no longer be repeated. A run can be repeated
-        until `grace` seconds after its scheduled time, or until the next run is due if that is
-        sooner.
+        Releasing the lock first would let another instance repeat the run. That risk ends `grace`
+        seconds after the run's scheduled time, or when the next run is due, whichever comes first.
+        Retry until then, but for at least one TTL. After that, raise the error.
         """
         give_up_at = clock.now() + max(lease.ttl, self._retry_until - time.time())
         while self._unrecorded_tick is not None:

@@ -73,9 +73,9 @@ class CronSchedule:
             else (int(minute.timestamp()) for minute in CronSim(self._minute_expression, start))
         )
         ticks = (minute + second for minute in minutes for second in self._seconds)
-        # The search starts a minute early, so its first results may be at or before `after`. They
-        # can be up to an hour too early during the hour that repeats when daylight saving time
-        # ends. Skip those results.
+        # Skip results that are not later than `after`. They occur because the search starts a
+        # minute early. When daylight saving time ends and an hour repeats, the search can also
+        # return times up to an hour before `after`.
         return next(tick for tick in ticks if tick > after)
 
     def _match_local_times(self, start: datetime, fold: int) -> Iterator[int]:

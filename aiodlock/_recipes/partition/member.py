@@ -32,14 +32,14 @@ _log = logging.getLogger("aiodlock")
 
 # How often a member counts the group's members and adjusts the number of items that it owns.
 _BALANCE_INTERVAL_S: Final = 1.0
-# The minimum time between those adjustments. A member that owns fewer items than its share may
-# adjust more often than `_BALANCE_INTERVAL_S`, so that it finds free items sooner.
+# A member that owns fewer items than its share may look for free items again before
+# `_BALANCE_INTERVAL_S` has passed. This is the minimum time between its attempts.
 _MIN_BALANCE_INTERVAL_S: Final = 0.1
 # The number of item locks to inspect concurrently while searching for free items.
 _INSPECT_BATCH_SIZE: Final = 100
 # A member that owns too few items keeps inspecting the locks of the other items until one is free.
-# If the group's members and items stay the same, it slows down to this many inspections per second
-# or fewer.
+# While the group's members and items stay the same, the member slows its search until it inspects
+# at most this many locks per second.
 _MAX_INSPECTIONS_PER_S: Final = 200
 # The minimum time between warnings about items that could not be acquired. Without a limit,
 # thousands of items could each log the same error.
@@ -232,9 +232,9 @@ class PartitionMember:
         """
         await asyncio.shield(self.joined)
         while True:
-            # Give members that are below their quota time to take the free items first. Wait for at
-            # least the TTL of `join_lock`, because that is how long it can take the group to notice
-            # that a member has crashed and to raise the remaining members' quotas.
+            # Wait, so that members that have not reached their quota can take the free items first.
+            # If a member crashes, the group can take up to the TTL of `join_lock` to notice and
+            # raise the remaining members' quotas, so wait at least that long.
             grace_period_s = max(self._group.join_lock.ttl, 4 * self._compute_search_interval())
             await asyncio.sleep(max(grace_period_s, self._item_source.refresh_interval))
             unassigned = list(self._get_unassigned_check_times())

@@ -77,8 +77,8 @@ class ItemWorker(JobRunner):
     def _delay_next_run(self, controller: LeaseController, next_run_at: float) -> None:
         """Record when to restart `serve`. The worker keeps the lease until then.
 
-        The base class sets a cooldown, which keeps the lock unavailable after it is released. This
-        override does not, because other members would then be unable to take over the item.
+        Unlike the base class, do not set a cooldown. A cooldown would keep the lock unavailable
+        even after this member released it, so no other member could take over the item.
         """
         self._next_run_at = next_run_at
 

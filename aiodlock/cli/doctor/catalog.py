@@ -82,7 +82,8 @@ CHECKS: Final = (
 def _load_catalog() -> dict[str, FindingKind]:
     """Return every kind of finding that `aiodlock doctor` can report, keyed by ID.
 
-    Besides the kinds in the `diagnostics.toml` files, each check has one that means it passed.
+    The kinds are loaded from the `diagnostics.toml` files. This function also adds an "OK" kind for
+    each check, which is reported when the check passes.
     """
     folders = (resources.files(__package__), *resources.files("aiodlock._backends").iterdir())
     files = [folder / "diagnostics.toml" for folder in folders]

@@ -189,10 +189,11 @@ class ChildProcess:
     def _send_signal(self, signum: Signals) -> None:
         """Send a signal to the command's process group.
 
-        Signals in `PROCESS_ONLY_SIGNALS` normally go only to the command's own process. However,
-        the command may have left its original group and created a new one. In that case, every
-        signal is sent to the whole new group. The original group still receives the signals that
-        are not in `PROCESS_ONLY_SIGNALS`.
+        Signals in `PROCESS_ONLY_SIGNALS` go only to the command's process, not to the whole group.
+
+        If the command has moved to a new process group of its own, that whole group receives every
+        signal, even those in `PROCESS_ONLY_SIGNALS`. The original group still receives all signals
+        except those in `PROCESS_ONLY_SIGNALS`.
         """
         # A suspended process cannot handle SIGTERM or SIGHUP until it is resumed. Follow these
         # signals with SIGCONT, as shells and init systems do.

@@ -201,9 +201,9 @@ async def _stop_child(
 ) -> None:
     """Stop the command by sending SIGTERM, followed by SIGKILL.
 
-    SIGKILL is sent just before the lease expires. If the lease is already lost, it is sent at most
-    `_LOST_GRACE_S` seconds after SIGTERM. If the command exits sooner, SIGKILL is sent at that
-    point, to stop any other processes that remain in the command's process group.
+    The command has until just before the lease expires to exit. If the lease is already lost, the
+    command has at most `_LOST_GRACE_S` seconds. SIGKILL is sent when that time is up or as soon as
+    the command exits, so that no other process in the command's process group keeps running.
     """
     remaining = max(0.0, lease.remaining - grace * _KILL_RESERVE_RATIO)
     if lost_task.done():

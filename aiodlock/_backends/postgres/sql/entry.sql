@@ -53,10 +53,11 @@ BEGIN
   -- still uses the lock. A batch that only updates queue entries or ends leases does not need to
   -- wait. If a crash undoes such a batch, the leftover entries and leases simply expire.
   --
-  -- A retried request may find that its first attempt already granted the lock. The retry must
-  -- still wait for that grant to reach the replicas, but PostgreSQL waits only in transactions that
-  -- write. The retry always locks a row, which counts as a write, so its commit waits until the
-  -- replicas have all earlier writes, including the grant.
+  -- A retried request may find that its first attempt already granted the lock, and so have nothing
+  -- to change. It must still wait for that grant to reach the replicas. PostgreSQL skips the wait
+  -- in a transaction that writes nothing, but the retry always locks a row, which counts as a
+  -- write. Its commit therefore waits until the replicas have all earlier writes, including the
+  -- grant.
   IF NOT _must_sync THEN
     _settings := set_config('synchronous_commit', 'off', true);
   ELSIF current_setting('synchronous_commit') IN ('off', 'local') THEN

@@ -111,8 +111,8 @@ BEGIN
       UPDATE aiodlock_lease SET waiters = waiters + 1 WHERE name = _row.name AND seat = '';
     END IF;
   END IF;
-  -- Try to grant the lock unless its main row (_row) holds a valid lease. Read-write locks and
-  -- semaphores store their leases in separate rows, so they always enter this branch.
+  -- If the lock's main row (_row) has no valid lease, try to grant the lock. This condition is
+  -- always true for read-write locks and semaphores, which store their leases in separate rows.
   IF _row.ends <= clock_timestamp() THEN
     IF (aiodlock_v1_head(_row.name)).token <> _token THEN
       _notified := aiodlock_v1_let_in(_row.name);
@@ -265,8 +265,9 @@ $$;
 CREATE OR REPLACE FUNCTION aiodlock_v1_discard(_name text, _fencing_token int8)
 RETURNS json LANGUAGE plpgsql AS $$
 BEGIN
-  -- Mark the result as expired instead of deleting it. Cached results are copied into the reply at
-  -- the end of the batch, so an earlier operation that had a cache hit still needs this row.
+  -- An earlier operation in the same batch may have found this result in the cache. The result is
+  -- not copied into that operation's reply until the batch ends, so the row must still exist then.
+  -- Mark the row as expired instead of deleting it.
   UPDATE aiodlock_note SET ends = 'epoch'
   WHERE about = _name AND aiodlock_v1_result_token(result) = _fencing_token;
   RETURN '["seen"]';

@@ -154,9 +154,10 @@ BEGIN
   FOR _admitted_count IN 0..50 LOOP
     _head := aiodlock_v1_head(_name);
     EXIT WHEN _head.token IS NULL;
-    -- The waiter may have crashed, so give it only a short lease, which it extends when it next
-    -- polls. The lease ends when the waiter's queue entry would have expired, which is normally
-    -- within 6 s. Cap the lease at 6 s in case the server's clock has been set back.
+    -- The waiter may have crashed, so grant it a short lease that ends when its queue entry would
+    -- have expired. A live waiter extends the lease when it next polls. Queue entries normally
+    -- expire within 6 s, but last longer if the server's clock is set back. The lease is
+    -- therefore capped at 6 s.
     _value := CASE WHEN _admitted_count < 50 THEN
       aiodlock_v1_grant(_name, _head.token, least(_head.ends, aiodlock_v1_after(6000))) END;
     IF _value IS NULL THEN

@@ -93,10 +93,10 @@ class Multiplexer(asyncio.Protocol):
     ) -> asyncio.Future[Any]:
         """Queue `call` for sending, and return a future whose result is the reply or the error.
 
-        If the connection has received nothing halfway to `deadline`, `on_overdue` is called once.
-        This callback can resend the call on another connection and pass the reply to
-        `call.resolve`. Calls that must not be resent this way (`call.can_hedge` is false) never
-        trigger the callback.
+        If half of the time until `deadline` passes and the connection has received nothing,
+        `on_overdue` is called once. This callback can resend the call on another connection and
+        pass the reply to `call.resolve`. Calls that must not be resent this way (`call.can_hedge`
+        is false) never trigger the callback.
         """
         if call.future is not None:
             call = call.copy_for_retry()

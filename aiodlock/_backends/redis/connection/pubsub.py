@@ -24,9 +24,9 @@ _log = logging.getLogger("aiodlock")
 
 _MIN_RETRY_DELAY_S: Final = 0.05
 _MAX_RETRY_DELAY_S: Final = 5.0
-# The delay before reconnecting doubles with each failure. `resubscribe` closes the connection on
-# purpose and should reconnect quickly, so it caps the failure count at this value. That limits the
-# delay to 0.2 s (`_MIN_RETRY_DELAY_S` doubled twice).
+# The delay before reconnecting doubles with each failure. When `resubscribe` closes the connection
+# on purpose, the client should reconnect quickly. `resubscribe` therefore caps the failure count at
+# this value, which limits the delay to 0.2 s (`_MIN_RETRY_DELAY_S` doubled twice).
 _MAX_RESUBSCRIBE_BACKOFF_STEPS: Final = 2
 # Let other tasks run after this many messages. Any client can publish to the channel, so a flood of
 # messages could otherwise block the event loop.

@@ -87,9 +87,9 @@ class ConnectionRouter(Protocol):
         This method is called for each new subscription. On a cluster, `node_name` selects the
         node. The default is any primary.
 
-        If there is a single primary, the router must open the connection for requests before the
-        one for Pub/Sub. In the opposite order, a failover between the two steps would leave the
-        client subscribed to the old server while it sends requests to the new one.
+        With a single primary, the router must open the request connection first and the Pub/Sub
+        connection second. If it opened the Pub/Sub connection first and a failover happened in
+        between, the client would listen on the old primary but send requests to the new one.
         """
 
     async def aclose(self) -> None:

@@ -5,10 +5,10 @@ takes about 10 s after a planned failover. During a network partition, it is del
 partition ends. redis-py does not notice the failover, because it queries the Sentinels only when it
 connects.
 
-This module therefore asks the Sentinels for the primary's address regularly. Before the client
-accepts a reply from a Redis server, it needs a check that started at most `_MAX_CHECK_AGE_S`
-seconds before the reply arrived. If that check finds that another server is the primary, the client
-rejects the reply. If no Sentinel responds, the client keeps using the last known primary.
+This module therefore asks the Sentinels for the primary's address regularly. The answer is trusted
+for `_MAX_CHECK_AGE_S` seconds from the start of the query. If a Redis server's reply arrives after
+that time, the client waits for a newer answer. It rejects the reply if the Sentinels report that
+another server is the primary. If no Sentinel responds, it keeps using the last known primary.
 
 The `failover_grace` option uses the stricter rule in `MajorityMonitor` instead.
 """
@@ -113,12 +113,11 @@ class SentinelMonitor:
 
     To check which server is the primary, the monitor sends a query to every Sentinel. Only one
     check runs at a time. If a Sentinel replies after the check has ended, the monitor still uses
-    the reply. The next check does not query that Sentinel until the earlier query has ended.
+    the reply. A new check does not query a Sentinel while an earlier query to it is still running.
 
-    A query normally times out after `_QUERY_TIMEOUT_S`. If no primary is known yet or the previous
-    query to that Sentinel failed, the query probably has to open a connection, so its timeout is
-    `connect_timeout` instead. If such a query is slow, the monitor repeats it in parallel on a
-    second connection.
+    A query normally times out after `_QUERY_TIMEOUT_S`. If no primary is known yet, or the previous
+    query to the same Sentinel failed, the monitor probably has to connect first. It then allows
+    `connect_timeout` instead, and also tries a second connection in parallel if the first is slow.
     """
 
     epoch: int | None = None
@@ -432,7 +431,7 @@ class MajorityMonitor(SentinelMonitor):
                 self._confirmed_at = report.requested_at
 
     def _warn_if_all_unreachable(self) -> None:
-        """Skip the warning, because requests already raise an error if no Sentinel responds."""
+        """Do not warn, because this monitor already raises an error if no Sentinel responds."""
 
 
 class SentinelConnectionSource:

@@ -85,9 +85,9 @@ class ShardSubscriber(Subscriber):
         if channel in self._wanted:
             self._wanted[channel] = self._wanted.pop(channel)
             return
-        # The server sends the same message when it confirms an SUNSUBSCRIBE as when it ends a
-        # subscription on its own. Do not resubscribe while a confirmation is pending, or the
-        # client would conclude that the server had ended the new subscription.
+        # If the client has just unsubscribed from this channel, do not resubscribe until the server
+        # confirms that. The confirmation looks the same as the message that the server sends when
+        # it drops a subscription, so the client would think that the new subscription was dropped.
         if channel in self._leaving or clock.now() < self._retry_at:
             return
         if len(self._wanted) >= MAX_CHANNELS:

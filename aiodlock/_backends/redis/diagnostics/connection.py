@@ -69,9 +69,10 @@ class ProbeConnection:
     async def log_in(self) -> None:
         """Check that a lock client could log in, then open the connection for the diagnostics.
 
-        The diagnostic connection always uses the RESP2 protocol. With RESP2, a server that does not
-        require a password rejects any login that sends one. So if the lock client can log in but
-        the diagnostic connection cannot, this method reconnects without credentials.
+        The URL may contain a password even though the server does not require one. Such a server
+        accepts the login over the RESP3 protocol, but rejects it over RESP2, which the diagnostic
+        connection always uses. So if only the diagnostic connection fails to log in, this method
+        reconnects without credentials.
         """
         lock_redis = self._url.create_node_client()
         _set_timeouts(lock_redis, self.reply_timeout)

@@ -83,7 +83,7 @@ class ServerFacts:
         unavailable: The error for each command that could not be used.
         clock, clock_later: The offset of the server's clock from the local clock, at the start and
             at the end of the checks.
-        denied: The server's error for each missing ACL rule.
+        denied: Maps each ACL rule that the Redis user lacks to the server's error message.
         failed: The errors from required commands that failed for a reason other than permissions.
         write_error: The error from the test write, "" if it succeeded, or None if not attempted.
         message_delays_s: The delivery time of each test message, or None if not attempted.

@@ -92,10 +92,9 @@ end
 -- expired waiters from the front of the queue. A long script would block the server, so stop after
 -- 50 removals and return the next waiter, whether or not that waiter has expired.
 --
--- A queue entry lasts at most 6000 ms, so a valid deadline is never more than 6000 ms from now. If
--- the server's clock was set back, a deadline may exceed that limit. If Redis evicted the `alive`
--- key (KEYS[4]), the deadline is missing. The code treats a missing deadline as 6001 ms from now,
--- which also exceeds the limit. It then resets any deadline over the limit to 6000 ms from now.
+-- A queue entry lasts at most 6000 ms. Its deadline can be further away than that if the server's
+-- clock was set back, or missing if Redis evicted the key that stores the deadlines (KEYS[4]). In
+-- both cases, reset the deadline to 6000 ms from now.
 local function first_live_waiter()
   for n = 0, 50 do
     local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]

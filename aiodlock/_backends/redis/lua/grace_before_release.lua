@@ -19,8 +19,9 @@ do
   -- grace_term.lua at the front of KEYS, and that key has not been removed yet.
   local queue_key = KEYS[4]
   if redis.call('EXISTS', queue_key) == 0 then
-    -- No one is waiting, so there is no need to check for a grace period. Remove the key and the
-    -- two arguments that were added for grace_term.lua, because the main script does not take them.
+    -- No one is waiting, so this release cannot grant the lock to anyone. Skip the check for a
+    -- grace period. Remove the key and the two arguments that were added for grace_term.lua,
+    -- because the main script does not take them.
     table.remove(KEYS, 1)
     table.remove(ARGV)
     table.remove(ARGV)

@@ -75,8 +75,10 @@ local last_fencing_token = read_counter()
 -- include publish
 
 -- Hand the lock off to the first waiter that has not expired. A long script would block the server,
--- so check at most 50 waiters. A waiter's deadline is normally at most 6000 ms away. If the
--- deadline is missing or is further away than that, use 6000 ms from now instead.
+-- so check at most 50 waiters.
+--
+-- A waiter normally expires within 6000 ms. Its stored deadline can be later if the server's clock
+-- was set back, or missing if Redis evicted the key. In both cases, use 6000 ms from now instead.
 for _ = 1, 50 do
   local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]
   -- If the fencing counter holds invalid data, no fencing token can be issued, so leave the lock

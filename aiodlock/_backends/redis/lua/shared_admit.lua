@@ -73,9 +73,9 @@ end
 -- entry in the sorted set KEYS[5], and consists of "<" followed by that holder's owner token.
 --
 -- The cache entry can become outdated, for example if another version of this script adds a holder
--- but does not update the entry. To detect this, the entry's score stores the latest fencing token,
--- negated so that the entry sorts first. A holder with a larger token must have been added after
--- the entry was written, so the entry is then ignored.
+-- but does not update the entry. To detect this, the entry's score records the latest fencing token
+-- at the time of writing. (The score is negated so that the entry sorts first.) If any holder has a
+-- larger fencing token, that holder was added later, so the script ignores the entry.
 local cache_entry = is_semaphore and holder_count > 10
   and redis.call('ZRANGE', KEYS[5], 0, 0, 'WITHSCORES') or {}
 local uses_cache = cache_entry[1] and tonumber(cache_entry[2]) < 0

@@ -24,9 +24,9 @@ end
 local remaining_ms, ttl_ms = expires_at_ms - now_ms, tonumber(ARGV[2])
 if remaining_ms < ttl_ms then
   remaining_ms = ttl_ms
-  -- When Redis is out of memory, it rejects ZADD but allows ZREM. However, it skips this check
-  -- once a script has run a write command. Start with a ZREM that removes nothing, so that the
-  -- lease can be extended even on a full server.
+  -- When Redis is out of memory, it rejects ZADD unless the script has already run a write command.
+  -- ZREM is a write command that Redis still allows. Start with a ZREM that removes nothing, so
+  -- that the lease can be extended even on a full server.
   redis.call('ZREM', KEYS[1], '')
   redis.call('ZADD', KEYS[1], string.format('%.0f', now_ms + ttl_ms), ARGV[1])
   for _, key in ipairs(KEYS) do

@@ -58,8 +58,8 @@ class QuorumNode:
             request_timeout=request_timeout,
             on_publish_denied=noop,  # Redlock sends no notifications, so it does not need PUBLISH.
             # Before the first acquisition, the executor checks the Redis user's permissions. It
-            # normally retries the check if the node is read-only or out of memory. A quorum can
-            # use its other nodes instead, so let this node fail without retries.
+            # normally retries the check if the node is read-only or out of memory. Redlock can
+            # acquire the lock on the other nodes instead, so do not retry the check.
             probe_once=True,
         )
         # The start time and future of each unanswered request, oldest first.
