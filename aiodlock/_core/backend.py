@@ -50,12 +50,13 @@ class Acquisition(Generic[StateT]):
 
     Attributes:
         is_shared: Whether the lock can have several holders at once.
-        is_copy: Whether the acquisition comes from `Backend.copy_acquisition`.
+        is_copy: Whether this is a copy made for the `max_stall` thread, which extends the lease
+            while the application's event loop is blocked.
         is_downgraded: Whether this was a write lock that has been downgraded to a read lock.
         release_pending: Whether the release timed out and is being retried in the background.
-        handed_over: The acquisition that represents the hand-over ticket, once `Lease.hand_over`
-            has been called. The server may have stored the ticket even if that call failed, so a
-            release must remove the ticket too.
+        handed_over: A second `Acquisition`, set by `Lease.hand_over`, that has the owner token of
+            the hand-over ticket. Even if the hand-over fails, the server may already have stored
+            that token as the lock's owner, so a release must try both tokens.
         was_sent: Whether an acquire request was sent. With Redlock, this is true only if the
             request was sent to a majority of the nodes.
         needs_release: Whether the server may have a lease or queue entry to clean up. Also true if

@@ -71,10 +71,11 @@ class Lease:
 
     @property
     def scheduled_at(self) -> datetime | None:
-        """The scheduled time of this run of a `LockClient.run(cron=...)` job, or None otherwise.
+        """The scheduled time of this cron job run, or None if the lease is not for a cron job.
 
-        The value is a timezone-aware datetime in the job's time zone. It stays the same if the run
-        is retried, even on another instance, so it can serve as an idempotency key.
+        For a job started with `LockClient.run(cron=...)`, the value is a timezone-aware datetime in
+        the job's time zone. It stays the same if the run is retried, even on another instance, so
+        it can serve as an idempotency key.
         """
         return self._controller.scheduled_at
 

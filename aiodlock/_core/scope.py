@@ -60,9 +60,10 @@ class LeaseScope:
         # Use a weak reference, so that a long-lived lock does not keep an abandoned task alive.
         #
         # When such a task is garbage-collected, its coroutine is closed, which exits the block.
-        # To identify the block, `pop_entry_for_exiting_block` needs this reference to return None
-        # by then. In Python 3.15 and later, only weak references that have a callback are cleared
-        # that early, so pass a callback that does nothing.
+        # `pop_entry_for_exiting_block` finds that block among the lock's open blocks by looking for
+        # one whose task reference returns None. The reference must therefore be cleared before the
+        # coroutine is closed. In Python 3.15 and later, only weak references that have a callback
+        # are cleared that early, so pass a callback that does nothing.
         self._task = weakref.ref(task, lambda _: None)
         caller = blocking_caller.get()
         self._owner: Callable[[], object] = self._task if caller is None else weakref.ref(caller)

@@ -291,9 +291,9 @@ class NameFunction:
                 break
             if parameter.name != argument and parameter.name in self._signature.parameters:
                 raise TypeError(
-                    f"{self._subject} would receive the argument {argument!r} in its parameter "
-                    f"{parameter.name!r}, because arguments are passed by position. List the name "
-                    "function's parameters in the same order as those of the decorated function: "
+                    f"{self._subject} has its parameters in the wrong order. Arguments are passed "
+                    f"by position, so it would receive the argument {argument!r} in its parameter "
+                    f"{parameter.name!r}. Use the same order as the decorated function: "
                     f"{', '.join(self._signature.parameters)}."
                 )
 

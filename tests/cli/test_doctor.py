@@ -565,7 +565,7 @@ def test_exit_code_reflects_worst_finding(failures: list[Any], kinds: list[str],
         (["--url", "http://localhost"], "Unsupported URL scheme 'http'"),
         *((["--ttl", ttl, "--url", "redis://h"], "such as 500ms") for ttl in ("nan", "soon")),
         (["--ttl", "0", "--url", "redis://h"], "at least 0.01 s"),
-        (["--prefix", "a{b}", "--url", "redis://localhost"], "does not contain '{' or '}'"),
+        (["--prefix", "a{b}", "--url", "redis://localhost"], "must not contain '{' or '}'"),
     ],
 )
 def test_doctor_exits_64_on_invalid_options(

@@ -87,12 +87,12 @@ class DeletionWatcher:
             del self._waiters_by_predecessor[contender.predecessors[-1].key]
 
     def expect_deletion_event(self, entry: LockEntry, seen_revision: int) -> None:
-        """Check that the watch still works, after a poll found that `entry` was deleted.
+        """Start a timer if the watch has yet to report a deletion that a poll has already found.
 
-        `seen_revision` is an etcd revision at which `entry` still existed. A watch that started at
-        or before that revision should report the deletion. If the watch has not reported it yet,
-        this method starts a timer. The watch is considered broken unless it receives a message
-        within the request timeout.
+        `entry` is the deleted entry, and `seen_revision` is an etcd revision at which it still
+        existed. The timer starts only if the watch began at or before that revision, because a
+        later watch may never see the deletion. If the watch then receives no message within the
+        request timeout, it is considered broken.
         """
         if seen_revision >= self._start_revision and not self._is_deleted(entry):
             self._start_response_timeout()

@@ -113,9 +113,7 @@ class RedisFactory(BackendFactory):
 
     def enable_failover_grace(self, seconds: float) -> None:
         if isinstance(self.redis, RedisCluster):
-            raise UnsupportedFeatureError(
-                f"failover_grace is not supported by this backend: {CLUSTER_UNSUPPORTED_REASON}."
-            )
+            raise UnsupportedFeatureError(CLUSTER_UNSUPPORTED_REASON)
         self.failover_grace = seconds
 
     @property

@@ -83,8 +83,8 @@ Each variant first runs `grace_term.lua`, which detects a failover or restart.
 """
 
 CLUSTER_UNSUPPORTED_REASON: Final = (
-    "in Redis Cluster, the old primary can keep granting locks indefinitely after a failover. "
-    "Use a single server or Sentinel instead"
+    "failover_grace is not supported on Redis Cluster, because the old primary can keep granting "
+    "locks indefinitely after a failover. Remove this option, or use a single server or Sentinel."
 )
 
 _GRACE_PERIOD_PATTERN: Final = re.compile(r"GRACEPERIOD (\d+)")
@@ -215,7 +215,7 @@ class GraceBackend(RedisBackend):
         cause = error.__cause__
         if isinstance(cause, ClusterCrossSlotError):
             raise NotAllowedError(
-                f"Cannot acquire lock {name!r} with failover_grace: {CLUSTER_UNSUPPORTED_REASON}",
+                f"Cannot acquire lock {name!r}: {CLUSTER_UNSUPPORTED_REASON}",
                 name=name,
             ) from cause
         if isinstance(cause, ResponseError) and "NOIDENTITY" in str(cause):

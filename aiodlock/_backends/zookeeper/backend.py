@@ -146,7 +146,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             contender.expire_at(cooldown_until)
             return ReleaseResult(True, None, False)
         # The release below may fail, so set a timer as a fallback. If the lock's znode still exists
-        # after `timeout` seconds, a background task tries to delete it until it succeeds.
+        # after `timeout` seconds, a background task deletes the znode, retrying on failure.
         contender.expire_at(clock.now() + timeout)
         if retry:
             return await self._request_with_retry(acquisition.name, contender.release, timeout)

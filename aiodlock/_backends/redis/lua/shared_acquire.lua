@@ -2,7 +2,7 @@
 -- queue of waiters, or keep the caller's existing queue entry from expiring. The client can safely
 -- send the same request again, for example after a lost reply.
 --
--- Each owner token ends in a suffix that says how many holders the owner allows at the same time.
+-- Each owner token ends in a suffix that sets a limit on the number of simultaneous holders.
 -- The limit is 1 for "w" (a writer) and N for "s<N>" (a semaphore with N permits). The suffix "r"
 -- (a reader) sets no limit. The caller gets the lock only if the number of holders, including the
 -- caller, stays within the caller's limit and the limit of every current holder.
