@@ -39,15 +39,16 @@ async def open_connection(
     A connection attempt may hang because the network is slow, or because its packets were lost. A
     slow network calls for a long timeout, whereas lost packets call for an early retry, so this
     function does both. The first attempt may run for `timeout` seconds. If it has not finished
-    after `retry_after` seconds, a second attempt starts in parallel, and is restarted every
-    `retry_interval` seconds. If both attempts succeed, the unused connection is passed to `close`.
+    after `retry_after` seconds, a second attempt starts in parallel. Until there is a result, the
+    second attempt is restarted every `retry_interval` seconds. If both attempts succeed, the unused
+    connection is passed to `close`.
 
     Errors from the second attempt are ignored, because the first attempt may have caused them, for
     example by taking the last connection in a pool.
 
     Raises:
         TimeoutError: No attempt succeeded within `timeout` seconds.
-        Exception: The error from the first attempt.
+        Exception: The first attempt failed. Its error is raised unchanged.
     """
     attempts: list[asyncio.Task[_T]] = []
 
@@ -85,7 +86,7 @@ async def open_connection(
 
 
 async def run_connect(connect: Callable[[], Awaitable[_T]]) -> _T:
-    """Await `connect()`. If it fails because the event loop has closed, raise `GeneratorExit`."""
+    """Await `connect()`, and avoid printing an error if the event loop closes in the meantime."""
     loop = asyncio.get_running_loop()
     try:
         return await connect()

@@ -17,7 +17,7 @@ class DiagnosticsConfig:
 
 
 def classify_latency(latencies_s: Sequence[float], config: DiagnosticsConfig) -> tuple[str, str]:
-    """Return the `aiodlock doctor` finding ID (such as "slow") and a summary of the latencies."""
+    """Return a rating ("latency" if normal, "slow" or "too-slow") and a latency summary."""
     worst_s = max(latencies_s)
     detail = (
         f"median {format_seconds(statistics.median(latencies_s))},"

@@ -66,7 +66,8 @@ async def wait_for_reply(request: asyncio.Future[_T], timeout: float) -> _T:
     The request keeps running if the wait times out or the caller is cancelled.
 
     Raises:
-        TransientError: The request did not finish within `timeout` seconds, or was cancelled.
+        TransientError: `request` did not finish within `timeout` seconds, or `request` itself was
+            cancelled.
     """
     await asyncio.wait((request,), timeout=max(timeout, 0))
     if not request.done() or request.cancelled():

@@ -50,8 +50,8 @@ async def resolve_endpoint(endpoint: Endpoint) -> list[ServerAddress]:
     records = await asyncio.get_running_loop().getaddrinfo(*endpoint, type=socket.SOCK_STREAM)
     if not records:
         raise OSError("the host name did not resolve to any IP address")
-    # With these flags, getnameinfo() does no I/O. It is used because it includes the scope ID of a
-    # link-local IPv6 address in the result.
+    # Format the addresses with getnameinfo(), which keeps the scope ID of a link-local IPv6 address
+    # (the "%eth0" in "fe80::1%eth0"). These flags prevent it from making a blocking DNS lookup.
     flags = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
     ips = dict.fromkeys(socket.getnameinfo(record[4], flags)[0] for record in records)
     return [ServerAddress(endpoint, ip) for ip in ips]
@@ -121,8 +121,10 @@ async def probe_servers(
     """Call `probe` concurrently for every server, and return each result or `TransientError`.
 
     A host name such as `localhost` resolves to both an IPv4 and an IPv6 address of the same server.
-    To avoid counting that server twice, each host name contributes either its IPv4 results or its
-    IPv6 results, whichever has more successes. `timeout` limits each DNS lookup, in seconds.
+    To avoid counting that server twice, this function returns the results of only one IP version
+    per host name: the version with more successful probes.
+
+    `timeout` limits each DNS lookup, in seconds.
     """
 
     async def probe_endpoint(endpoint: Endpoint) -> list[_T | BaseException]:

@@ -36,7 +36,7 @@ class SqlAdapter(Protocol):
         """Return whether a transaction is open. Does no I/O."""
 
     async def fetch_one(self, statement: str, parameters: tuple[Any, ...]) -> Row:
-        """Execute `statement` and return its first row, or None."""
+        """Execute `statement` and return its first row, or None if it returns no rows."""
 
 
 async def create_sql_adapter(connection: object) -> SqlAdapter:
@@ -116,9 +116,9 @@ class _PsycopgAdapter:
         # placeholder style that the user configured.
         async with AsyncCursor(self._connection, row_factory=tuple_row) as cursor:
             await cursor.execute(statement.encode(), parameters or None)
-            # The only statements that we run without parameters are DDL, which returns no rows. We
-            # cannot ask the cursor whether there are rows, because in psycopg's pipeline mode it
-            # has no result until the first fetch.
+            # In psycopg's pipeline mode, the cursor cannot tell us whether a statement returns rows
+            # until we try to fetch one. Decide based on `parameters` instead: our only statements
+            # without parameters are DDL statements, which return no rows.
             return await cursor.fetchone() if parameters else None
 
 
@@ -175,7 +175,7 @@ class _SqlAlchemyAdapter:
     async def from_connection(cls, connection: Any) -> SqlAdapter:
         if not connection.in_transaction():
             # SQLAlchemy normally begins a transaction on the first statement. Begin it now, because
-            # the fence checks for a transaction before it runs any statement.
+            # `SqlFence` checks for a transaction before it runs any statement.
             await connection.begin()
         raw = await connection.get_raw_connection()
         # With asyncpg, SQLAlchemy does not send BEGIN until the first statement. Before that, the
@@ -234,11 +234,11 @@ def run_without_suspending(coroutine: Coroutine[Any, Any, _T]) -> _T:
 
 
 class BlockingAdapter:
-    """A `SqlAdapter` whose `fetch_one` blocks the calling thread and never suspends.
+    """A `SqlAdapter` whose `fetch_one` blocks the thread instead of yielding to an event loop.
 
     Args:
         connection: The connection that runs the statements.
-        driver_connection: The underlying driver's connection, which has the transaction status.
+        driver_connection: The underlying driver's connection, used to read the transaction status.
     """
 
     def __init__(self, connection: Any, driver_connection: object) -> None:
@@ -335,8 +335,9 @@ class RecordedStatement:
             self._outcome = run_without_suspending(adapter.fetch_one(statement, parameters))
             self._in_transaction = adapter.in_transaction()
         except Exception as error:
-            # Store database errors, so that the backend can check whether a lost lease caused them.
-            # Re-raise any other exception, such as Celery's `SoftTimeLimitExceeded`, immediately.
+            # Store a database error for `guard()`, which first checks whether the lease was lost
+            # and, if so, reports the loss instead of the error. Re-raise any other exception, such
+            # as Celery's `SoftTimeLimitExceeded`, immediately.
             if not _is_database_error(error):
                 raise
             self._outcome = error

@@ -1,8 +1,8 @@
 """Split server URLs, which may list several hosts, as in `scheme://user:password@a:1,b:2/path?x=y`.
 
-An error message names the invalid part of a URL, but quotes only the scheme and the names of query
-parameters. If a password contains special characters that were not percent-encoded, pieces of it
-can be parsed as the host, port, path or query, so quoting those could leak the password.
+If a password contains special characters that were not percent-encoded, pieces of it can be parsed
+as the host, port, path or query. To avoid leaking the password, error messages say which part of
+the URL is invalid without showing its value. They show only the scheme and query parameter names.
 """
 
 from __future__ import annotations

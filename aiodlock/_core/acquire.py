@@ -54,15 +54,16 @@ _log = logging.getLogger("aiodlock")
 
 # Timeout of the final attempt, which is sent when `wait_timeout` has already elapsed.
 LAST_ATTEMPT_TIMEOUT_S: Final = 0.1
-# How long a server outage can last before a wait without a timeout gives up. This is also the
-# threshold for logging a warning about a long wait.
+# A waiter that has no `wait_timeout` gives up once the server has been unavailable for this long.
+# The client also logs a warning when a task has waited this long for a lock.
 MAX_OUTAGE_S: Final = 30.0
 # A server outage is logged once it has lasted for `OUTAGE_LOG_DELAY_S`. Each client logs at most
 # one outage per `_OUTAGE_LOG_INTERVAL_S`, however many waiters it has.
 OUTAGE_LOG_DELAY_S: Final = 5.0
 _OUTAGE_LOG_INTERVAL_S: Final = 60.0
 # The maximum poll interval while waiting to run a `LockClient.run` job. The server sends no
-# notification when the next run becomes due, so the waiter polls at least once per second.
+# notification when the next run becomes due. Polling this often ensures that the run starts less
+# than a second late.
 _STANDBY_POLL_INTERVAL_S: Final = 0.9
 # The server reports TTLs in whole milliseconds, so a lease can last slightly longer than reported.
 # Wait this much longer than the reported TTL before polling, so that the lease has really expired.
@@ -99,9 +100,9 @@ class OutageLogger:
     ) -> None:
         """Log a warning about the server outage that began at the time `since`.
 
-        Does nothing if the outage has only just begun, if it was already logged, or if another
-        outage was logged within the last minute. If the server has never responded, a failure to
-        connect is logged immediately, because the address is probably wrong.
+        Each outage is logged only once, and at most one warning is logged per minute. An outage
+        must normally last `OUTAGE_LOG_DELAY_S` seconds before it is logged. A failure to connect
+        skips this delay if the server has never responded, because the address is probably wrong.
         """
         now = clock.now()
         was_logged = since <= self._logged_at or now < self._logged_at + _OUTAGE_LOG_INTERVAL_S
@@ -141,7 +142,7 @@ class AcquireLoop:
     """Base class that retries one acquisition until it succeeds, times out or fails."""
 
     # These fields rarely change, so their defaults are stored on the class to save memory.
-    has_waited = False  # True if an attempt failed, or the caller had to queue inside the client.
+    has_waited = False  # True after a retry, or a wait behind this client's other acquisitions.
     _is_closed = False
     _wakeup_pending = False  # True if the waiter was notified after its last attempt was sent.
     _wakeup: asyncio.Future[None] | None = None
@@ -241,15 +242,15 @@ class AcquireLoop:
             is_last_attempt = self._is_timed_out()
 
     def _raise_if_giving_up(self, *, is_last_attempt: bool) -> None:
-        """Raise an error if the client should stop trying to acquire after a failed attempt."""
-        # A wait with no timeout (an infinite deadline) makes its last attempt when the server has
-        # been down for `MAX_OUTAGE_S`. If the server responded to that attempt, the outage is over.
-        # `_is_timed_out()` then returns False, and the wait continues.
+        """After a failed attempt to acquire the lock, raise an error if it is time to give up."""
+        # With no timeout (an infinite deadline), `is_last_attempt` means that the server had been
+        # down for `MAX_OUTAGE_S` before this attempt. The server may have recovered since then, so
+        # check `_is_timed_out()` again and give up only if the server is still down.
         if is_last_attempt and (self._deadline < math.inf or self._is_timed_out()):
             raise self._make_timeout_or_outage_error()
-        # With wait_timeout=0, give up after one failed attempt. There are two exceptions, in which
-        # the client retries until the deadline: a request was sent but got no response, or the
-        # deadline was extended to give a slow connection time to open.
+        # With wait_timeout=0, the client normally gives up after one failed attempt. However, it
+        # keeps trying until the deadline for that attempt if a request got no response, or if a
+        # slow connection was given extra time to open.
         if self._is_single_attempt and (
             self._last_error is None
             or not (self.acquisition.was_sent or self._is_deadline_extended)
@@ -259,7 +260,7 @@ class AcquireLoop:
         self._raise_if_closed()
 
     def release_waiter_slot(self) -> None:
-        """Pass this acquisition's slot in the lock's `WaiterLimiter` to the next acquisition.
+        """Release this acquisition's `WaiterLimiter` slot, so that another task can use it.
 
         Call this once, after `run` has ended.
         """
@@ -268,11 +269,11 @@ class AcquireLoop:
             self._waiter_limiter.release()
 
     async def _wait_for_waiter_slot(self) -> None:
-        """Wait behind the client's other waiters for this lock. Raises the same errors as `run`."""
+        """Wait for a slot in this lock's waiter limiter. Raises the same errors as `run`."""
         limiter = self._waiter_limiter
-        # A lock that was handed over stays held until `adopt()` claims it, so the client's other
-        # waiters cannot get it first. If `adopt()` queued behind them, it would be stuck until the
-        # handed-over lease expired. It therefore skips the queue.
+        # Let `adopt()` skip the queue. The client's other waiters are blocked by the very lease
+        # that `adopt()` is trying to claim. If it queued behind them, its turn would not come until
+        # that lease had expired.
         if type(self.acquisition) is TicketAcquisition:
             limiter.acquire_beyond_limit()
             return
@@ -288,9 +289,9 @@ class AcquireLoop:
             limiter.admit_if_holder(waiter, holders)
         await self._wait_locally(waiter, self._deadline)
         if not (waiter.is_admitted or waiter.response or limiter.last_refusal):
-            # This task timed out while queued behind the client's other tasks. The lock may still
-            # be free, because the server has not refused any of those tasks. Wait a little longer,
-            # until this task gets its turn or the server responds to one of the others.
+            # This task timed out while queued behind the client's other tasks. The server has not
+            # refused any of them, so we do not know yet whether the lock is held. Wait a little
+            # longer, until this task gets its turn or the server responds to one of the others.
             waiter = self._create_local_waiter(limiter, Lane.NEW)
             await self._wait_locally(waiter, clock.now() + LAST_ATTEMPT_TIMEOUT_S)
         if not waiter.is_admitted:
@@ -321,9 +322,9 @@ class AcquireLoop:
 
     def _choose_lane(self, *, is_overdue: bool) -> Lane:
         if is_overdue or self._is_single_attempt:
-            # Acquisitions of one lock must reach the server in order. If this is a first request,
-            # and other acquisitions are still waiting in `Lane.NEW` to send theirs, queue behind
-            # them. Using a different lane could let this request overtake them.
+            # Acquisitions of the same lock must send their first requests in order. If this one
+            # has not sent a request yet and earlier ones are still queued in `Lane.NEW`, join that
+            # lane so that it cannot overtake them.
             would_overtake = not self._has_attempted and self._waiter_limiter.unsent_count
             return Lane.NEW if would_overtake else Lane.LAST_ATTEMPT
         if not self._has_attempted:
@@ -342,8 +343,9 @@ class AcquireLoop:
     async def _wait_locally(self, waiter: LocalWaiter, deadline: float) -> None:
         """Wait inside the client until `waiter` gets a slot in its limiter or `deadline` passes.
 
-        The wait also ends if another acquisition receives a refusal or an error that makes this one
-        give up too.
+        The limiter has a fixed number of slots, which caps how many acquisitions proceed at once.
+        The wait can also end early if another acquisition finds that the lock is held or that the
+        server is down.
 
         If `wait_timeout` is 0, `deadline` is ignored. This keeps the acquisition from failing on a
         free lock just because the client's other acquisitions occupy all the slots.
@@ -376,10 +378,10 @@ class AcquireLoop:
     def _inform_local_waiters(
         self, requests: Limiter, response: Refused | TransientError, sent_at: float
     ) -> None:
-        """Share a refusal or an error with the acquisitions that are queued inside the client.
+        """Tell this client's queued acquisitions that the lock is held or that a request failed.
 
-        Those acquisitions send no requests of their own. They rely on this method to learn that the
-        lock is held or that the server is down.
+        An acquisition sends no requests while it is queued inside the client, so it cannot find
+        this out by itself.
         """
         limiter = self._waiter_limiter
         if isinstance(response, TransientError) and not _is_undecided(response):
@@ -397,10 +399,10 @@ class AcquireLoop:
     ) -> LockTimeout | ServerUnreachable:
         """Build the error for an acquisition that gave up while it was queued inside this client.
 
-        A queued acquisition can give up early if another task's request is refused or fails. For
-        example, an acquisition with `wait_timeout=0` gives up as soon as the server tells the task
-        ahead of it that the lock is held. `response` is the refusal or error that the other task
-        received, or None if this acquisition timed out.
+        Args:
+            response: The refusal or error that another task received, if that is why this
+                acquisition gave up. For example, an acquisition with `wait_timeout=0` gives up as
+                soon as an earlier task finds the lock held. None if this acquisition timed out.
         """
         name, limiter = self.acquisition.name, self._waiter_limiter
         requests = self._context.request_limiters[self._backend.get_shard(name)]
@@ -435,9 +437,9 @@ class AcquireLoop:
         if not self._has_attempted:
             self._has_attempted = True
             self._register_waiter()
-            # Waiting in the client may have used up most of `wait_timeout`. Give the first request
-            # the full `request_timeout` anyway. With less time, it could time out, and a healthy
-            # server would be reported as unreachable.
+            # The caller may have spent most of `wait_timeout` queued behind other tasks in this
+            # client. If the first request had only the remaining time, it could time out and make a
+            # healthy server look unreachable. Give it the full `request_timeout` instead.
             if self._local_wait_s and self._outage_started_at is None:
                 remaining = math.inf
         timeout = self._options.request_timeout
@@ -546,9 +548,9 @@ class AcquireLoop:
     def _is_refusal_stale(self) -> bool:
         """Whether the last "lock is held" response is too old to justify a `LockTimeout`.
 
-        A wait that ends during an outage raises `LockTimeout` if that response is recent, and
-        `ServerUnreachable` otherwise. A wait without a timeout must never raise `LockTimeout`, so
-        it always treats the response as too old.
+        If `wait_timeout` expires during an outage, the caller gets `LockTimeout` if that response
+        is recent, and `ServerUnreachable` otherwise. A caller that set no `wait_timeout` must never
+        get `LockTimeout`, so this property is always True in that case.
         """
         max_age_s = self._options.request_timeout + clock.compute_poll_interval(
             self._timings.waiter_ttl_s
@@ -556,9 +558,10 @@ class AcquireLoop:
         return self._deadline == math.inf or clock.now() - self._last_response_at > max_age_s
 
     def _warn_if_outage_or_long_wait(self) -> None:
-        """Log a warning if the server is down, the wait is long, or the lock has no TTL.
+        """Log a warning if the server is down or the wait is long.
 
-        A long wait or a missing TTL is logged only once per acquisition.
+        Also warn if the current holder set no TTL, because its lock will never expire. Except for
+        outage warnings, each acquisition logs at most one warning.
         """
         name = self.acquisition.name
         if self._outage_started_at is not None:
@@ -570,8 +573,8 @@ class AcquireLoop:
         if self._has_warned:
             return
         # During a burst, thousands of acquisitions can queue inside the client for a long time
-        # before they send their first request. Do not count that time, or each of them would log a
-        # warning.
+        # before they send their first request. Subtract the time spent in that queue, so that they
+        # do not all log a warning about a long wait.
         waited_s = clock.now() - self._started_at - self._local_wait_s
         if self._options.is_standby:
             waited_s = 0.0
@@ -618,7 +621,7 @@ class QueuedAcquireLoop(AcquireLoop):
             self._backend.subscribe(self.acquisition.token)
 
     def _compute_delay(self) -> float:
-        """Return the seconds to wait before the next poll, unless a notification arrives."""
+        """Return the delay before the next poll, in seconds. A notification ends the wait early."""
         max_delay, is_standby = (
             clock.compute_poll_interval(self._timings.waiter_ttl_s),
             self._options.is_standby,
@@ -766,7 +769,8 @@ def _describe_grace_period(refused: Refused) -> str:
 def _format_holder_for_message(holder: str) -> str:
     """Format `holder` for an error message.
 
-    If the holder is the `aiodlock run` command that started this process, the text points that out.
+    If this process was started by an `aiodlock run` command that holds the lock, describe the
+    holder as the parent process.
     """
     is_parent_process = holder in os.environ.get("AIODLOCK_HOLDERS", "").split()
     return f"the parent `aiodlock run` process {holder}" if is_parent_process else holder

@@ -97,7 +97,7 @@ class LeaseRef(Protocol[StateT]):
 
     @property
     def is_held(self) -> bool:
-        """Whether the lease has not expired, and was neither released nor reported as lost."""
+        """True until the lease expires, is released or is reported as lost."""
 
 
 class TicketAcquisition(Acquisition[StateT]):
@@ -353,7 +353,7 @@ class RetryErrors:
 
 @contextlib.contextmanager
 def translate_errors(message: str, *, name: str) -> Iterator[None]:
-    """Convert any `TransientError` in the block to a public error starting with `message`."""
+    """Re-raise a `TransientError` as a public exception whose text starts with `message`."""
     try:
         yield
     except TransientError as error:
@@ -361,7 +361,7 @@ def translate_errors(message: str, *, name: str) -> Iterator[None]:
 
 
 class NoMajorityError(TransientError):
-    """The Redlock nodes did not reach a majority. See `QuorumError` for the attributes."""
+    """Too few Redlock nodes responded or agreed. See `QuorumError` for the attributes."""
 
     def __init__(
         self, outcome: Literal["unreachable", "undecided"], nodes: Mapping[str, str]
@@ -428,7 +428,7 @@ class Diagnosis(NamedTuple):
 
     @classmethod
     def from_results(cls, results: Iterable[tuple[str, str]]) -> Diagnosis:
-        """Build a diagnosis from `(id, text)` pairs that apply to the backend as a whole."""
+        """Build a diagnosis by converting each `(id, text)` pair to a `DiagnosticResult`."""
         return cls([DiagnosticResult(finding_id, text) for finding_id, text in results])
 
 
@@ -455,8 +455,8 @@ class Waiter(Protocol):
 class Backend(ABC, Generic[StateT]):
     """The lock operations of one type of server, bound to one event loop.
 
-    `acquire` and `extend` make one attempt. The other methods retry until the server responds. Each
-    call takes at most `timeout` seconds.
+    `acquire` and `extend` make one attempt. The other operations retry until the server responds or
+    time runs out. The `timeout` argument limits the duration of each call, in seconds.
 
     Raises:
         TransientError: There was no usable response. The caller may retry.
@@ -490,8 +490,9 @@ class Backend(ABC, Generic[StateT]):
     def copy_acquisition(self, original: Acquisition[StateT]) -> Acquisition[StateT]:
         """Copy another backend instance's acquisition, so that this backend can extend the lease.
 
-        Used for `max_stall`. The other backend runs in a different thread, so this method must read
-        only those attributes of `original` that never change.
+        With `max_stall`, a background thread uses the copy to extend the lease while the holder's
+        event loop is blocked. `original` belongs to the holder's thread, so this method must read
+        only those of its attributes that never change.
         """
         copy: Acquisition[StateT] = Acquisition(original.name, original.token, original.is_shared)
         copy.is_copy = True
@@ -550,7 +551,7 @@ class Backend(ABC, Generic[StateT]):
         """Return the state of a lock. Also list its waiters if `include_waiters` is true."""
 
     async def inspect_grace(self, *, timeout: float) -> GraceStatus | None:
-        """Return the state of `failover_grace`, or None if no client has used it on this server."""
+        """Return the grace period status, or None if no client has used `failover_grace`."""
         return None
 
     @abstractmethod

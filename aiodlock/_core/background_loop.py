@@ -43,7 +43,7 @@ _loops: dict[int, _BackgroundLoop] = {}
 # The event loops that this process inherited through a fork. This list keeps them from being
 # garbage-collected, which would unregister sockets that the parent process is still using.
 _inherited_loops: list[_BackgroundLoop] = []
-# The mutex that `get_loop` holds while it starts the loop, keyed by process ID.
+# Maps each process ID to the mutex that `get_loop` holds while it starts the loop.
 _start_mutexes: dict[int, threading.RLock] = {}
 # Keeps the running tasks from being garbage-collected. asyncio holds only weak references to them.
 _tasks: set[asyncio.Task[None]] = set()
@@ -53,10 +53,10 @@ def get_loop() -> _BackgroundLoop:
     """Return the background loop of this process, starting it if necessary. Thread-safe."""
     pid = os.getpid()
     if pid not in _loops:
-        # Let only one caller start the loop. Under gevent, hundreds of greenlets can get here at
-        # once, and a loop for each would exhaust the file descriptors. The mutex is created on
-        # first use, after gevent has patched `threading`. It is reentrant in case a signal handler
-        # calls this function too.
+        # Under gevent, hundreds of greenlets can get here at once. If each started its own loop,
+        # the process would run out of file descriptors, so a mutex lets only one caller start it.
+        # Create the mutex here, because gevent may not have patched `threading` yet at import time.
+        # The mutex is reentrant in case a signal handler also calls this function.
         with _start_mutexes.setdefault(pid, threading.RLock()):
             if pid not in _loops:
                 _start_loop()
@@ -133,7 +133,7 @@ class Call(Generic[_T]):
             del error  # Break the reference cycle between the exception and this frame.
 
     def finish(self) -> None:
-        """Start the function if necessary, and wait for it. Ignore its result or error."""
+        """Start the function if it has not started, and wait for it. Ignore its result or error."""
         if not self.has_failed and can_wait():
             self._start_and_wait()
 
@@ -144,9 +144,9 @@ class Call(Generic[_T]):
         """
 
         async def cancel_and_undo() -> None:
-            # The event loop starts calls in the order in which they were submitted. If the function
-            # was submitted, it therefore started before `cancel_and_undo`. So `_task` is None only
-            # if the function has finished or was never submitted.
+            # If `_task` is None, there is nothing to cancel: the function has finished or was never
+            # submitted. It cannot still be waiting to start, because the event loop starts calls in
+            # the order in which they were submitted.
             if self._task is not None and self._task.cancel():
                 await asyncio.wait((self._task,))
             if self._has_result and undo is not None:
@@ -280,7 +280,8 @@ class _BackgroundLoop(asyncio.SelectorEventLoop):
             os.eventfd_write(self._event_fd, 1)
 
     def _run_submitted(self, event_fd: int) -> None:
-        # Reset the eventfd first, so that a callback submitted meanwhile wakes the loop again.
+        # Reset the eventfd before running the callbacks. Resetting it afterwards could erase the
+        # wake-up signal for a callback that another thread has just submitted.
         os.eventfd_read(event_fd)
         while self._submitted:
             self._submitted.popleft()()
@@ -347,8 +348,9 @@ def _run_loop(started: _Event, errors: list[Exception]) -> None:
     finally:
         started.set()
     if not is_first:
-        # Another thread has already registered a loop, so discard ours. This can happen if
-        # `get_loop` is interrupted while one thread is starting, and the next call starts another.
+        # Another thread has already registered a loop, so discard ours. This can happen if a
+        # `get_loop` call is interrupted while it waits for the loop thread to start. The next call
+        # may then start a second thread.
         loop.close()
         return
     while True:
@@ -381,8 +383,8 @@ def _get_gevent() -> Any:
 
 def _forget_loops_after_fork() -> None:
     # A forked process inherits `_loops`, but not the threads that run the loops. `_loops` is keyed
-    # by process ID, and IDs are reused. A process that got the ID of a dead ancestor would use that
-    # ancestor's loop and hang, so remove the inherited entries.
+    # by process ID, and the OS can give a new process the ID of an ancestor that has exited. That
+    # process would pick up the ancestor's loop and hang, so remove the inherited entries.
     _inherited_loops.extend(_loops.values())
     _loops.clear()
     _start_mutexes.clear()

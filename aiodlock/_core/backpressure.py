@@ -95,12 +95,12 @@ class Lane(enum.IntEnum):
 
 
 class LocalWaiter:
-    """An acquisition that is waiting in the client for a slot in a limiter.
+    """An acquisition that is waiting in the client until a `Limiter` lets it send a request.
 
     Attributes:
         started_at: When the acquisition began.
         max_outage_s: How long the acquisition tolerates an outage before it gives up.
-        is_admitted: Whether the waiter was given a slot.
+        is_admitted: Whether the limiter has allowed the waiter to send its request.
         response: The refusal or error that made this waiter give up, if any. It comes from another
             acquisition's request, because a local waiter sends no requests of its own.
     """
@@ -127,7 +127,7 @@ class LocalWaiter:
         self.response: Refused | TransientError | None = None
 
     def dismiss(self, response: Refused | TransientError | None = None) -> None:
-        """Wake the waiter without giving it a slot. Does nothing if it was already woken."""
+        """Wake the waiter without giving it a slot in the limiter, unless it is already awake."""
         if not self.future.done():
             self.response = response
             self.future.set_result(None)
@@ -201,7 +201,7 @@ class Limiter:
                 self._dequeue(waiter)
 
     def release(self) -> None:
-        """Free a slot and give it to the next waiter, serving each `Lane` in turn."""
+        """Free a slot and give it to the next waiter. The queues (see `Lane`) take turns."""
         self._slots_in_use -= 1
         lanes = self._lanes
         while lanes and self._slots_in_use < self._limit:
@@ -226,16 +226,16 @@ class Limiter:
     def record_failure(self, error: TransientError, sent_at: float) -> None:
         """Record a failed request, which starts or continues an outage.
 
-        Each waiter tolerates an outage for up to its `max_outage_s` seconds. If a waiter has
-        already waited that long during this outage, end its wait with `error`.
+        Any waiter that has waited through at least `waiter.max_outage_s` seconds of the outage
+        stops waiting and receives `error`.
         """
         now = clock.now()
         if self.error is None:
             self.outage_started_at, self._first_failure_at = max(sent_at, self.responded_at), now
         self.error = error
-        # If the event loop was blocked, all the requests in flight can time out although the server
-        # is healthy. Those failures do not prove an outage, so pass the error to the waiters only
-        # if this request was sent after the first failure was recorded.
+        # A blocked event loop can make all requests in flight time out, even if the server is
+        # healthy. Therefore, do not pass the error to the waiters until a request that was sent
+        # after the first failure has also failed.
         if self._lanes and sent_at >= self._first_failure_at and now >= self._next_outage_check_at:
             self._next_outage_check_at = now + _OUTAGE_CHECK_INTERVAL_S
             for waiters in self._lanes.values():
@@ -270,8 +270,8 @@ class WaiterLimiter(Limiter):
     """Limits how many of a client's acquisitions compete for one lock on the server.
 
     The limiter is created when the first task starts to acquire the lock. That task gets a slot
-    immediately, so a new limiter already has one slot in use. Tasks that have to wait for a slot
-    all join the same queue, `Lane.NEW`.
+    immediately, so a new limiter already has one slot in use. When all slots are in use, further
+    tasks wait inside the client, in a single queue.
     """
 
     _slots_in_use = 1
@@ -291,11 +291,11 @@ class WaiterLimiter(Limiter):
         self._slots_in_use += 1
 
     def dismiss_when_blocked(self, waiter: LocalWaiter) -> None:
-        """Make a waiter with wait_timeout=0 give up as soon as an earlier waiter is refused.
+        """Make `waiter` give up as soon as a task ahead of it has to wait for the lock.
 
-        A full limiter does not mean that the lock is unavailable. For example, all of the waiters
-        may be readers, which can share the lock. Even with wait_timeout=0, a waiter therefore waits
-        for a slot until an earlier waiter finds that it has to wait for the lock.
+        This is for waiters with `wait_timeout=0`. They do not give up just because the limiter is
+        full, since the lock may still be available. For example, all of the slots may be taken by
+        readers, which can share the lock.
         """
         if self._non_blocking is None:
             self._non_blocking = {}
@@ -306,9 +306,9 @@ class WaiterLimiter(Limiter):
     def record_refusal(self, refused: Refused, *, is_waiting: bool) -> None:
         """Record that the server refused the lock to one of this client's acquisitions.
 
-        `is_waiting` is true if that acquisition will keep waiting for the lock. Acquisitions queued
-        behind it in this limiter then cannot get the lock immediately, so those with
-        `wait_timeout=0` give up.
+        Pass `is_waiting=True` if that acquisition will keep waiting for the lock. In that case, the
+        acquisitions queued behind it cannot get the lock immediately, so this method tells those
+        with `wait_timeout=0` to give up.
         """
         self.last_refusal = refused
         if is_waiting:
@@ -320,10 +320,10 @@ class WaiterLimiter(Limiter):
     def admit_if_holder(self, waiter: LocalWaiter, holders: Iterable[LeaseController]) -> None:
         """Let `waiter` bypass the limit if the current task already holds the lock.
 
-        A task may try to acquire a lock that it already holds. If all of the limiter's slots belong
-        to other tasks that are waiting for that lock, no slot will ever become free. The holder's
-        request is therefore sent without waiting for a slot. If the server refuses the request, the
-        client can report the deadlock instead of hanging.
+        A task may try to acquire a lock that it already holds. If other tasks that are waiting for
+        that lock occupy all of the limiter's slots, the holder would wait forever for a slot. Its
+        request is therefore sent without a slot. If the server refuses the request, the task is
+        waiting for its own lock, and the client can report this deadlock instead of hanging.
 
         `holders` contains this client's leases on the lock.
         """

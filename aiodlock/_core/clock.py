@@ -18,10 +18,11 @@ MAX_WAITER_TTL_S: Final = 6.0
 _DRIFT_FACTOR: Final = 0.01
 _DRIFT_MARGIN_S: Final = 0.002
 
-# The watchdog rounds the time of each extension down to a multiple of 5 ms (one tick). Leases that
-# are due in the same tick can then share one timer and one request. If an extension is more than
-# `_LONG_DELAY_S` away, its time is rounded down in larger steps, which grow with the delay. As a
-# result, leases with the same TTL need at most about 2000 timers, however many leases there are.
+# When the watchdog schedules an extension, it rounds the due time down to a multiple of 5 ms (one
+# tick), so that leases with the same due time can share one timer and one request.
+#
+# For delays over `_LONG_DELAY_S`, it rounds to a multiple of several ticks: the longer the delay,
+# the more ticks. This limits any number of leases with the same TTL to about 2000 timers.
 TIMER_TICK_S: Final = 0.005
 _LONG_DELAY_S: Final = 0.2
 _LONG_DELAY_TICK_MULTIPLE: Final = 4
@@ -61,7 +62,7 @@ def compute_deadline(sent_at: float, ttl_ms: int) -> float:
 
 
 def to_milliseconds(ttl_s: float) -> int:
-    """Convert seconds to milliseconds, rounding up because a TTL of 0 would delete the key."""
+    """Convert a TTL from seconds to milliseconds, rounding up so that it never becomes 0."""
     return math.ceil(ttl_s * 1000)
 
 
@@ -87,7 +88,7 @@ def get_lock_timings(ttl_s: float) -> LockTimings:
 
 
 def compute_poll_interval(waiter_ttl_s: float) -> float:
-    """Return the maximum number of seconds between two polls of a waiter."""
+    """Return the maximum number of seconds that a waiter may sleep between polls of the server."""
     return waiter_ttl_s / 3
 
 
@@ -107,8 +108,8 @@ def apply_jitter(delay_s: float, random_value: float) -> float:
 def compute_due_tick(now_s: float, delay_s: float) -> int:
     """Return the time `now_s + delay_s`, rounded down to a whole number of timer ticks.
 
-    Leases that are due for extension in the same tick can share one request. Ticks are kept short
-    so that few leases fall in each one. Extending too many at once would block the event loop.
+    Rounding lets the watchdog use one request to extend several leases that are due at about the
+    same time. Ticks are short because extending too many leases at once would block the event loop.
     """
     tick = int((now_s + delay_s) / TIMER_TICK_S)
     if delay_s <= _LONG_DELAY_S:

@@ -77,10 +77,13 @@ class GuardForController(Protocol):
     """The part of `StallGuard` that a controller uses."""
 
     def add(self, controller: LeaseController, deadline: float) -> LeaseStateMachine:
-        """Register a lease to extend if the event loop is blocked, and return its state machine."""
+        """Register a lease with the stall guard, and return the lease's state machine.
+
+        The stall guard extends registered leases while the event loop is blocked.
+        """
 
     def discard(self, controller: LeaseController) -> None:
-        """Stop extending a lease during event loop stalls. Thread-safe."""
+        """Unregister a lease that was registered with `add()`. This method is thread-safe."""
 
 
 class RuntimeForController(Protocol):
@@ -224,8 +227,8 @@ class LeaseController:
     def should_keep_extending(self) -> bool:
         """Return whether the watchdog should keep extending the lease.
 
-        Closing the client does not stop the extensions immediately if an `async with` block is
-        still using the lease.
+        If the client is closed while an `async with` block is still using the lease, the watchdog
+        keeps extending the lease while the block finishes.
         """
         machine = self._machine
         if self.is_finished or self._release_started:
@@ -295,7 +298,7 @@ class LeaseController:
         self.apply_extension(response, request)
 
     def begin_extension(self, ttl: float) -> ExtendRequest:
-        """Record that an extension is about to be sent, and return the TTL to request."""
+        """Record that an extension is about to be sent, and return the request to send."""
         return self._machine.begin_extension(ttl)
 
     def mark_at_risk(self) -> None:
@@ -340,7 +343,7 @@ class LeaseController:
         self.check()
 
     def get_guard_backend(self) -> SupportsTransactionGuard:
-        """Return the backend, or raise `UnsupportedFeatureError` if it lacks `Lease.guard`."""
+        """Return the backend if it supports `Lease.guard`, or raise `UnsupportedFeatureError`."""
         self._context.factory.check_feature_supported(Feature.GUARD, "guard()")
         backend = self._context.backend
         assert isinstance(backend, SupportsTransactionGuard)
@@ -375,8 +378,8 @@ class LeaseController:
         if not self._machine.mark_lost(reason):
             return
         fields = {**self.log_fields, "lock_reason": reason.name}
-        # Log at INFO level if the loss is expected because the client was closed, or if the lease
-        # belongs to a job or partitioner, which logs its own warning.
+        # No warning is needed in two cases. If the client was closed, the loss is expected. If the
+        # lease belongs to a job or partitioner, that object logs its own warning.
         is_quiet = reason is LostReason.CLOSED or self.options.is_standby
         level = logging.INFO if is_quiet else logging.WARNING
         explanation = LOST_REASON_MESSAGES[reason]
@@ -463,8 +466,8 @@ class LeaseController:
         """Cache a result and end the lease. If this fails, the caller must still release the lease.
 
         Raises:
-            LeaseLostError, ServerUnreachable, NotAllowedError: The request failed, but the server
-                may still have stored the result.
+            LeaseLostError, ServerUnreachable, NotAllowedError: The server did not confirm that it
+                stored the result. The result may have been stored anyway.
         """
         self._unstored_result = result
         await self._end_lease_with_request(
@@ -647,8 +650,9 @@ class LeaseController:
     async def _release(self, *, has_caller: bool = True) -> ReleaseResult:
         """Release the lease. If the request is cancelled or fails, retry it in the background.
 
-        After a cancellation, this method calls itself in the background with `has_caller=False`.
-        The second call emits no release event. If it is also cancelled, there is no third call.
+        Args:
+            has_caller: False if this call is the background retry of a cancelled release. Such a
+                retry emits no release event, and is not repeated if it is cancelled too.
         """
         self.mark_released()
         watchdog_task = self._context.stop_extending(self)
@@ -701,9 +705,9 @@ def retry_release_in_background(
 ) -> None:
     """Retry a failed release until it succeeds or the lock has expired anyway.
 
-    Retries stop one TTL from now or at `until`, whichever is later. About one request is sent per
-    second, plus a final request when the client closes. If `prepare` is given, it is called before
-    each attempt, and the attempt is skipped if it fails.
+    Retries stop one TTL from now or at `until`, whichever is later. The release is retried about
+    once per second, and one last time when the client closes. If `prepare` is given, it is called
+    before each attempt. If `prepare` fails, that attempt is skipped.
     """
     if acquisition.release_pending:
         return

@@ -18,7 +18,7 @@ class LostReason(enum.StrEnum):
         LOOP_STALLED: The event loop was blocked, so the lease was not extended in time.
         MAX_HOLD: The lease reached its `max_hold` limit.
         CLOSED: The client was closed, or this process inherited the lease through a fork.
-        ADOPTED: The ticket passed to `adopt()` was already adopted.
+        ADOPTED: The hand-over ticket passed to `adopt()` was already used by another caller.
         TOO_LITTLE_TIME: The lease is still held, but its remaining time is less than the `min_left`
             passed to `check()`.
         UNKNOWN: The `LeaseLostError` was created from a message alone, for example by a task

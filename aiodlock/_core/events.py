@@ -69,8 +69,8 @@ class LostEvent(LockEvent):
     """A lease was lost before its holder released it.
 
     Args:
-        reason: Why the lease was lost. A lease that is garbage-collected while held is reported
-            as `EXPIRED`, because it is no longer extended.
+        reason: Why the lease was lost. If a `Lease` is garbage-collected while held, its lock is
+            left to expire, so the reason is `EXPIRED`.
     """
 
     reason: LostReason
@@ -203,7 +203,7 @@ class EventDispatcher:
 
     def emit(self, method: str, event: LockEvent) -> None:
         """Log an event and pass it to each observer. Log and suppress any error in an observer."""
-        # Skip "lost" events here, because the controller already logs them.
+        # Do not log "lost" events here, because `LeaseController` already logs them.
         if method != "lost" and _log.isEnabledFor(logging.DEBUG):
             _log.debug(
                 "%s: %r", method.replace("_", " "), event.name, extra=_build_log_fields(event)
@@ -304,9 +304,9 @@ class AcquisitionTracker:
         if get_running_loop_or_none() is not self._loop:
             return
         if isinstance(sys.exception(), GeneratorExit):
-            # `GeneratorExit` means that the garbage collector may be calling this method. The
-            # collector can interrupt any code, including an observer that holds a thread lock.
-            # Calling the observer now could deadlock, so defer the call.
+            # The garbage collector may be closing an abandoned coroutine. A collection can start
+            # anywhere, even inside an observer that holds a `threading.Lock`. Calling that observer
+            # again would deadlock on the same lock, so defer the call.
             self._loop.call_soon(self._dispatcher.emit, method, event)
         else:
             self._dispatcher.emit(method, event)

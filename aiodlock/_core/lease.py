@@ -45,7 +45,7 @@ class Lease:
 
     @property
     def holder(self) -> str:
-        """The `<label>:<client id>` that identifies this client in logs and `inspect()`."""
+        """This client's holder ID (`<label>:<client id>`), as shown in logs and by `inspect()`."""
         return tokens.parse_holder(self.owner_token)
 
     @property
@@ -200,9 +200,9 @@ class Lease:
     async def release(self) -> bool:
         """Release the lock, passing it to the first waiter if there is one.
 
-        With `hold_at_least`, the lock stays unavailable until that time has elapsed. A reentrant
-        lock is released when every acquisition has been matched by a call to this method. It is
-        safe to release a lease more than once.
+        If `hold_at_least` is set, the lock stays unavailable until that many seconds after it was
+        acquired. A reentrant lock stays held until you call this method once for each acquisition.
+        It is safe to release a lease more than once.
 
         This method stops automatic extension and makes one round trip (with Redlock, one per node).
         If there is no response, the request is retried until `request_timeout` has elapsed. If the
@@ -316,14 +316,13 @@ class Lease:
             # The interpreter is exiting and has stopped the daemon thread that ran the event loop.
             # Scheduling a callback could fail at this point, so leave the lease to expire.
             return
-        # Read `is_held` before calling `on_garbage_collected`. After that call, an event loop in
-        # another thread can mark the lease as lost at any moment.
+        # `on_garbage_collected` asks the event loop to mark the lease as lost. If the loop runs in
+        # another thread, it may do so immediately, so read `is_held` first.
         was_held = controller.is_held
         controller.on_garbage_collected()
-        # If an `async with` block is still using the lease, the block's coroutine is being
-        # garbage-collected too. Python closes that coroutine, which releases the lock, so do not
-        # warn. The lock may still be held here, because some Python versions call this method
-        # before they close the coroutine.
+        # Do not warn if an `async with` block is still using the lease. In that case, the block's
+        # coroutine is being garbage-collected too. Python is about to close that coroutine, which
+        # will exit the block and release the lock.
         if was_held and not controller.scopes:
             _warn(
                 f"The lease on {self.name!r} was garbage-collected while held. The lock stays "

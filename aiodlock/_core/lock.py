@@ -40,8 +40,10 @@ class Vote:
 
     Args:
         node: The node's address.
-        holder: The holder on this node, or None.
-        ttl_left: Seconds until the lock expires on this node, or None.
+        holder: The holder on this node. None if the lock is free on this node, or if the node could
+            not be queried.
+        ttl_left: Seconds until the lock expires on this node. None if there is no holder, or if the
+            lock has no TTL.
         error: The error message if the node could not be queried, otherwise None.
     """
 
@@ -280,9 +282,9 @@ class Lock:
 
     async def _break_lease(self, current_value: str) -> bool:
         parsed = tokens.parse_lock_value(current_value)
-        # The owner token normally identifies the lease to remove. However, a client uses the same
-        # placeholder owner token for all of its cooldowns, so a delayed request could end a later
-        # cooldown by mistake. If the lock is in cooldown, match its whole value instead.
+        # Identify the lease to remove by its owner token, unless the lock is in cooldown. All of a
+        # client's cooldowns have the same owner token, so if this request were delayed, it could
+        # end a later cooldown by mistake. Identify a cooldown by the lock's whole value instead.
         token = (
             parsed.owner_token
             if parsed and not tokens.is_cooldown(current_value)
@@ -313,7 +315,8 @@ class Lock:
         """Delete and return the result that one of `holders` cached with `LockClient.once`, if any.
 
         `break_lock` first inspects the lock and then removes its holders. A holder can cache a
-        result between those two steps, so `break_lock` calls this method afterward to delete it.
+        result between those two steps. To delete such a result, `break_lock` calls this method
+        after removing the holders.
         """
         backend, timeout = self._get_or_create_runtime().backend, self._options.request_timeout
         fencing_tokens = {record.fencing_token for record in holders if record.access is None}
@@ -394,9 +397,9 @@ def pop_entry_for_exiting_block(
     """
     if len(entries) == 1:
         return entries.pop()
-    # An entry's owner is the task that entered the block, which is normally the current task. If
-    # the block cannot await, however, it is exiting because its task is being garbage-collected.
-    # Entries refer to their owners weakly, so in that case look for an entry whose owner is None.
+    # Each entry has a weak reference to its owner, the task that entered the block. That is
+    # normally the current task. But if the block is exiting because its task is being
+    # garbage-collected (`can_await_during_exit` returns False), the reference is already None.
     owner = get_current_owner() if can_await_during_exit(error) else None
     for index in range(len(entries) - 1, -1, -1):
         if get_owner(entries[index]) is owner:

@@ -176,9 +176,9 @@ class ClientRuntime:
         - The caller requested a lock that it already holds. This cleanup is urgent, because the
           leftover queue entry would block the caller's next attempt.
 
-        Too many concurrent cleanups could delay lease extensions. If `waiters_per_lock` cleanups
-        are already running and this one is not urgent, the method postpones it and returns
-        immediately, even if the caller was cancelled.
+        Too many concurrent cleanups could delay lease extensions, so `waiters_per_lock` also limits
+        how many run at once. When that limit is reached, this method queues any cleanup that is not
+        urgent and returns immediately, even if the caller was cancelled.
         """
         acquisition = acquire_loop.acquisition
         if not acquisition.needs_release or get_running_loop_or_none() is not self.loop:
@@ -216,17 +216,16 @@ class ClientRuntime:
         return task
 
     async def _abort_acquisition(self, acquisition: Acquisition, options: ResolvedOptions) -> None:
-        # Stop listening for this waiter's notifications. If the server has just handed the lock off
-        # to this waiter, missing that notification is harmless: the release below frees the lock.
+        # Once the waiter is removed, it is no longer notified if the server grants it the lock.
+        # That is harmless, because the release below frees the lock in that case.
         self.backend.remove_waiter(acquisition.token)
         try:
             await self.backend.release(acquisition, timeout=options.request_timeout)
         except TransientError:
             retry_release_in_background(self, acquisition, options)
             # The server is not responding, so the releases queued in `_pending_aborts` would
-            # probably time out too. Closing the client would have to wait for each of those
-            # timeouts. Retry the releases in the background instead, because background retries
-            # stop when the client closes.
+            # probably time out too, and closing the client would have to wait for them. Empty the
+            # queue and retry each release in a task that gives up when the client closes.
             while self._pending_aborts:
                 retry_release_in_background(self, *self._pending_aborts.popleft())
             raise
@@ -279,8 +278,8 @@ class ClientRuntime:
         for controller in controllers:
             if controller.is_finished:
                 continue
-            # Warn only about leases that are still in an `async with` block. Any other lease is
-            # unfinished because its release failed, and that failure has already been logged.
+            # This lease has not been released. Either its `async with` block is still running, or
+            # its release failed. A failed release has already been logged, so it needs no warning.
             if controller.scopes:
                 _log.warning(
                     "The client was closed while lock %r was still in use, so the lock stays held "

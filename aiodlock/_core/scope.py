@@ -35,9 +35,10 @@ _log = logging.getLogger("aiodlock")
 
 
 class _SharedCancellation:
-    """Counts a task's nested `async with` blocks that have lost their leases.
+    """A task cancellation that is shared by nested `async with` blocks.
 
-    The task is cancelled only once, so these blocks share a single cancellation.
+    If several blocks in one task lose their leases, the task is cancelled only once. `scope_count`
+    is the number of blocks that share the cancellation.
     """
 
     def __init__(self) -> None:
@@ -59,11 +60,10 @@ class LeaseScope:
         assert task is not None
         # Use a weak reference, so that a long-lived lock does not keep an abandoned task alive.
         #
-        # When such a task is garbage-collected, its coroutine is closed, which exits the block.
-        # `pop_entry_for_exiting_block` finds that block among the lock's open blocks by looking for
-        # one whose task reference returns None. The reference must therefore be cleared before the
-        # coroutine is closed. In Python 3.15 and later, only weak references that have a callback
-        # are cleared that early, so pass a callback that does nothing.
+        # When Python collects such a task, it closes the coroutine, which exits the `async with`
+        # block. `pop_entry_for_exiting_block` expects this reference to return None by then. Python
+        # 3.15 and later clear a weak reference that early only if it has a callback, so pass a
+        # callback that does nothing.
         self._task = weakref.ref(task, lambda _: None)
         caller = blocking_caller.get()
         self._owner: Callable[[], object] = self._task if caller is None else weakref.ref(caller)
@@ -85,8 +85,8 @@ class LeaseScope:
     def cancel(self) -> None:
         """Cancel the task that runs the block, unless it was already cancelled for a lost lease.
 
-        Does nothing if the task has finished. Also does nothing if called from the task itself,
-        because in that case the task has already detected that the lease is lost.
+        Does nothing if the task has finished. Also does nothing if the task calls this method
+        itself, which happens when it is the first to notice that its lease is lost.
         """
         task = self.task
         if (
@@ -160,7 +160,8 @@ class LeaseScope:
         If an outer block has also lost its lease, the task stays cancelled until that block exits.
 
         Returns:
-            Whether `error` is a cancellation that was caused only by the loss of a lease.
+            True if `error`, the exception that ended the block, is a `CancelledError` caused by the
+            loss of a lease, and nothing else has cancelled the task.
         """
         cancellation, self._cancellation = self._cancellation, None
         task = self.task
@@ -190,8 +191,8 @@ class LeaseScope:
         Instead, this method cancels the task again in the next iteration of the event loop, without
         changing `Task.cancelling()`.
 
-        The task is not cancelled again if the original cancellation has been withdrawn by then. For
-        example, an expired `asyncio.timeout` calls `Task.uncancel()` when its block exits.
+        The task is not cancelled again if `Task.uncancel()` withdraws the original cancellation
+        first. This happens, for example, when the task leaves an expired `asyncio.timeout` block.
 
         Does nothing inside a cancelled AnyIO scope, because AnyIO keeps cancelling the task anyway.
         """

@@ -12,11 +12,11 @@ The two threads share only the following state, which a mutex protects:
 Everything else about a lease belongs to the client's event loop. In particular, the guard never
 marks a lease as lost and never calls an observer. It only moves the deadline.
 
-A signal handler or a finalizer can interrupt a thread that holds the mutex and call the blocking
-client. The thread then waits for the background loop while still holding the mutex. If the guard
-blocked that loop to wait for the mutex, the two threads would deadlock. The guard therefore waits
-for the mutex asynchronously. To avoid similar deadlocks, checking an unexpired lease does not take
-the mutex.
+A signal handler or a finalizer can run in a thread while that thread holds the mutex. If it calls
+the blocking client (`aiodlock.sync`), the thread waits for the background loop while still holding
+the mutex. If the guard blocked that loop to wait for the mutex, the two threads would deadlock. The
+guard therefore waits for the mutex asynchronously. To avoid similar deadlocks, checking an
+unexpired lease does not take the mutex.
 
 The guard and the client use different connections, so an extension from the guard can reach the
 server after the client has released the lease or handed it over. That is harmless. The server
@@ -75,7 +75,8 @@ def _locked() -> contextlib.AbstractContextManager[object]:
 async def _locked_async() -> AsyncIterator[None]:
     """Hold the mutex for the duration of an `async with` block. The block must not await.
 
-    While another thread holds the mutex, this function periodically yields to the event loop.
+    If another thread holds the mutex, this function waits for it in short intervals, and lets
+    other tasks run in between.
     """
     while not _mutex.acquire(timeout=_MUTEX_WAIT_S):  # noqa: ASYNC110 - a thread holds the mutex
         await asyncio.sleep(_MUTEX_WAIT_S)
@@ -216,8 +217,9 @@ class StallGuard:
         self._tasks: set[asyncio.Task[None]] = set()
         # For each lease that is being extended, the time at which to retry if no reply has arrived.
         self._retry_at: dict[LeaseController, float] = {}
-        # The warnings about a blocked event loop and a failed extension are each logged only once
-        # per stall. For each warning, store the start time of the stall that last triggered it.
+        # Two warnings are logged at most once per stall: one about the stall itself, and one about
+        # a failed extension. To avoid repeating them, remember the start time of the last stall for
+        # which each warning was logged.
         self._stall_logged_at = self._failure_logged_at = -math.inf
 
         # A task copies the current context variables and keeps their values alive. Start the
@@ -268,8 +270,8 @@ class StallGuard:
         try:
             async with contextlib.AsyncExitStack() as stack:
                 stack.push_async_callback(factory.aclose)
-                # Creating the backend opens no connection. It connects only when a stall first
-                # makes an extension necessary.
+                # The backend does not connect yet. It connects the first time that a lease must be
+                # extended while the client's event loop is blocked.
                 backend = factory.create_backend(
                     prefix=prefix,
                     client_id=tokens.generate_client_id(),
@@ -293,7 +295,8 @@ class StallGuard:
     async def _discard_all(self) -> None:
         async with _locked_async():
             leases, self._leases = self._leases, {}
-        # Dropping the leases can run finalizers, so do it after releasing the mutex.
+        # Clearing the dict can free objects and run their finalizers, which may be user code. User
+        # code must not run while the mutex is held, so clear the dict outside the block above.
         leases.clear()
 
     async def _is_needed(self) -> bool:
@@ -356,9 +359,9 @@ class StallGuard:
         # with the blocking code for the GIL. Let it run until the earliest deadline in the batch.
         # If there is no response halfway to that deadline, a retry is sent in parallel.
         #
-        # A retry times out after half of the remaining time. The backend returns the results for a
-        # batch all at once, so with a longer timeout, one slow response could hold back the other
-        # results until their leases had expired.
+        # A retry gets only half of the remaining time. The backend returns no results until every
+        # lease in the batch has a response or has timed out. If the retry ran until the deadline,
+        # one slow response could delay the successful results until it was too late to use them.
         is_retry = any(lease.controller in self._retry_at for lease in batch)
         self._retry_at.update((lease.controller, now + remaining / 2) for lease in batch)
         task = asyncio.create_task(
@@ -371,7 +374,7 @@ class StallGuard:
     async def _extend(
         self, backend: Backend, batch: list[_LeaseCopy], timeout: float, stalled_at: float
     ) -> None:
-        """Extend the leases with one request. If it fails, `_run` tries again in its next pass."""
+        """Extend the leases with one request. If the request fails, `_run` retries later."""
         try:
             responses = await backend.extend(batch, ttl_ms=batch[0].request.ttl_ms, timeout=timeout)
         finally:

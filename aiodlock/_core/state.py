@@ -33,7 +33,7 @@ class LeaseStateMachine:
     """The tracker that emits events, or None if events are disabled.
 
     The state machine notifies the tracker of each state change, except the change to `released`.
-    `LeaseController` reports that change after the release request.
+    `LeaseController` reports that change itself, once it has tried to release the lock.
     """
     state: LeaseState = "held"
     reason: LostReason | None = None
@@ -128,7 +128,11 @@ class LeaseStateMachine:
         return self.classify_loss(current_value)
 
     def classify_loss(self, current_value: str | None) -> LostReason:
-        """Return why the lease was lost, given the value now stored for the lock, if any."""
+        """Return why the lease was lost.
+
+        `current_value` is the value that the server now stores for the lock, or None if the lock
+        has no holder.
+        """
         if current_value is not None:
             return LostReason.STOLEN
         return LostReason.DELETED if self.remaining > 0 else LostReason.EXPIRED

@@ -114,8 +114,8 @@ def format_semaphore_suffix(permits: int) -> str:
 def to_partition_token_number(number: int) -> int:
     """Return the number to use in the owner token of a `LockClient.partition` group member.
 
-    Every owner token contains a random `number`. Members add a fixed offset to it, so that they can
-    be distinguished from other holders of the same lock.
+    Every owner token contains a random number. This function adds a fixed offset to that number, so
+    that group members can be distinguished from other holders of the same lock.
     """
     return _MEMBER_NUMBER_OFFSET + number
 
@@ -147,7 +147,10 @@ def is_cooldown(text: str) -> bool:
 
 
 def format_tick_holder(holder: str, tick: int) -> str:
-    """Return `holder` with its label replaced by `tick`, the POSIX timestamp of a cron run."""
+    """Return a holder ID that records a cron run's scheduled time, `tick` (a POSIX timestamp).
+
+    The time replaces the label, which is the part of `holder` before the first colon.
+    """
     label = f"tick-{datetime.fromtimestamp(tick, UTC):%Y%m%dT%H%M%SZ}"
     return format_holder(label, holder.partition(":")[2])
 
@@ -180,7 +183,7 @@ def format_lock_value(owner_token: str, fencing_token: int) -> str:
 
 
 def parse_owner_token(value: str) -> str:
-    """Return the owner token part of a stored value. Does not check the value's format."""
+    """Return the owner token in a `<owner token>/<fencing token>` value, without validating it."""
     return value.partition("/")[0]
 
 
@@ -222,9 +225,11 @@ def make_default_label(hostname: str, pid: int) -> str:
 class HandOverTicket(NamedTuple):
     """The name and stored value of a lock that was handed over but not yet adopted.
 
-    Anyone who knows the value can adopt the lock, so the value must be secret. Other clients may
-    have seen the holder's owner token, so the value contains a newly generated one. The fencing
-    token in the value is written with a leading zero, to distinguish a ticket from a lease.
+    The value has the form `<owner token>/0<fencing token>`. The extra zero distinguishes a ticket
+    from a lease.
+
+    Anyone who knows the value can adopt the lock. To keep the value secret, a ticket uses a new
+    owner token instead of the holder's token, which other clients may have seen.
     """
 
     name: str

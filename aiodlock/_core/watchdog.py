@@ -54,7 +54,7 @@ class Watchdog:
         self._backend = backend
         self._loop = asyncio.get_running_loop()
         self._unscheduled: dict[LeaseController, None] = {}  # Used as an ordered set.
-        # The leases to extend, keyed by when they are due, in units of `clock.TIMER_TICK_S`.
+        # Maps a time (in units of `clock.TIMER_TICK_S`) to the leases to extend at that time.
         self._scheduled: dict[int, dict[LeaseController, None]] = {}
         self._in_flight: set[LeaseController] = set()
         # The number of consecutive failed extensions of each lease.
@@ -254,8 +254,8 @@ class Watchdog:
     def _schedule_extension(self, controller: LeaseController, age: float = 0.0) -> None:
         """Schedule the lease's next extension for when a third of its remaining time has passed.
 
-        `age` is the number of seconds that the lease has already waited to be scheduled. That time
-        counts toward the delay.
+        If this call was deferred by `age` seconds, the extension is scheduled as if the call had
+        been made that many seconds ago.
         """
         delay = clock.compute_extension_delay(controller.remaining + age, random.random()) - age
         self._schedule(controller, clock.compute_due_tick(self._loop.time(), delay))
@@ -286,7 +286,8 @@ class Watchdog:
                 del self._scheduled[tick]
 
     def _current_tick(self) -> int:
-        # Round to the nearest tick instead of down, because a timer may fire slightly early.
+        # A timer may fire slightly early. Rounding down would then give the previous tick, and the
+        # leases that the timer was set for would not be due yet. Round to the nearest tick instead.
         return round(self._loop.time() / clock.TIMER_TICK_S)
 
     # Deadlines

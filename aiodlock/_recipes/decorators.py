@@ -76,16 +76,18 @@ class NameTemplate:
                 converted = _FORMATTER.convert_field(value, conversion)
                 text = format(converted, (spec or "").format_map(bound.arguments))
                 name += self._sanitize_field(index, value, text)
-        # Every process must build the same lock name. The names can differ if a field's text
-        # includes a memory address, as in "<Order object at 0x7f3a5c2e1d90>", or if the field is a
-        # set, whose order varies between processes. A "{" in the name may come from a set, because
-        # sets are formatted as "{'a', 'b'}".
+        # Every process must build the same lock name, but memory addresses and the order of a set's
+        # elements vary between processes. Check the fields if the name seems to contain an address,
+        # as in "<Order object at 0x7f3a5c2e1d90>", or a set, as in "{'a', 'b'}".
         if has_memory_address(name) or "{" in name:
             self._reject_process_dependent_fields(name, bound.arguments)
         return name
 
     def _sanitize_field(self, index: int, value: object, text: str) -> str:
-        """Return the text to insert for a template field. Subclasses may check or escape it."""
+        """Return the text to insert into the lock name for a template field.
+
+        `text` is the field's formatted `value`. Subclasses may validate or escape the text.
+        """
         return text
 
     def _reject_process_dependent_fields(self, name: str, arguments: Mapping[str, Any]) -> None:
@@ -214,7 +216,7 @@ class NameFunction:
         """Return the lock name for a call with these arguments.
 
         Raises:
-            TypeError: The name is not a string, or it includes an argument that is a set. The order
+            TypeError: The name is not a string, or a set argument was formatted into it. The order
                 of a set's items differs between processes, so the name would differ too.
             TypeError, ValueError: `shares_results` is true, and unrelated calls could produce the
                 same name by accident (for example, an empty name).
@@ -259,11 +261,11 @@ class NameFunction:
             )
 
     def _validate_parameters(self) -> None:
-        """Check that the name function can be called with the decorated function's arguments."""
+        """Check that `build_name` can be called with the decorated function's arguments."""
         parameters = self._signature.parameters.values()
         if any(p.kind in (p.VAR_POSITIONAL, p.VAR_KEYWORD) for p in parameters):
             # The decorated function takes *args or **kwargs, so we cannot know in advance which
-            # arguments the name function will receive.
+            # arguments `build_name` will receive.
             return
         try:
             name_signature = get_signature(self._build_name)
@@ -280,9 +282,9 @@ class NameFunction:
                 f"({', '.join(self._signature.parameters)}). To ignore parameters that you do not "
                 f"need, add `*args, **kwargs` to the name function. Python reported: {error}"
             ) from None
-        # The name function receives its arguments by position, so reject one that lists the same
-        # parameters in a different order. For example, if the decorated function is `f(tenant,
-        # user)`, then `lambda user, *_: user` would actually return the tenant.
+        # The function that builds the lock name receives its arguments by position, so it must list
+        # its parameters in the same order as the decorated function. For example, if the decorated
+        # function is `f(tenant, user)`, then `lambda user, *_: user` would return the tenant.
         positional = [p.name for p in parameters if p.kind is not p.KEYWORD_ONLY]
         for argument, parameter in zip(
             positional, name_signature.parameters.values(), strict=False
@@ -384,10 +386,10 @@ def make_blocking_lock_decorator(
 def _prepare_name(
     method_name: str, name: object, *, shares_results: bool
 ) -> Callable[[Callable[..., Any]], NameTemplate | NameFunction]:
-    """Validate a decorator's `name` argument, and return a factory for a name builder.
+    """Validate a decorator's `name` argument, and return a factory.
 
-    The factory takes the decorated function and returns a `NameTemplate` or `NameFunction`. That
-    object builds the lock name for each call to the function.
+    The factory takes the decorated function and returns a `NameTemplate` or `NameFunction`, which
+    builds the lock name each time the decorated function is called.
     """
     if isinstance(name, str):
         return functools.partial(OnceNameTemplate if shares_results else NameTemplate, name)

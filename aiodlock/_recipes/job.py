@@ -79,8 +79,8 @@ class JobRunner:
         self._retry = validate_retry(retry)
         self._max_hold = max_hold
         self._consecutive_failures = 0  # Only failures on this instance are counted.
-        # The end time of the last cooldown that this instance requested. It is kept until the
-        # server confirms the cooldown, so that the request can be repeated if it was lost.
+        # The end time of the last cooldown that this instance requested. The request may get lost,
+        # so keep this value for a retry until the server confirms the cooldown.
         self._pending_cooldown_until = -math.inf
         self._has_connected = self._has_warned = False
         self._has_succeeded = False  # Whether `work` succeeded in the current run.
@@ -152,8 +152,8 @@ class JobRunner:
         if refused.ttl_left is None or not tokens.is_cooldown(refused.value):
             return
         if clock.now() + refused.ttl_left + _TTL_ROUNDING_S >= self._pending_cooldown_until:
-            # This instance requested a cooldown and would resend the request if it had been lost.
-            # The server already has a cooldown that ends at least as late, so forget the request.
+            # The server's cooldown ends no earlier than the one that this instance requested, so
+            # there is no need to resend the request.
             self._pending_cooldown_until = -math.inf
         is_too_long = refused.ttl_left > self._retry.maximum + COOLDOWN_TOLERANCE_S
         if self._every is None and is_too_long and not self._has_warned:
@@ -216,7 +216,11 @@ class JobRunner:
     def _schedule_next_run(
         self, controller: LeaseController, started_at: float, *, has_failed: bool
     ) -> None:
-        """Schedule the next run, using `every` after a success and the backoff after a failure."""
+        """Schedule the next run for `every` seconds after `started_at`, if `every` is set.
+
+        If this run failed, schedule a retry after the backoff delay instead, unless the regular run
+        comes first.
+        """
         now = clock.now()
         next_run_at = math.inf if self._every is None else started_at + self._every
         if not has_failed or now - started_at > self._retry.maximum:

@@ -38,8 +38,9 @@ def _find_non_json_types(
 ) -> Iterator[str]:
     """Yield the name of each class in the type hint that cannot be restored from JSON.
 
-    `supported` lists the classes that can be restored. The hint may also use one of their base
-    classes. For example, `Sequence` is allowed, because a restored `list` is a `Sequence`.
+    `supported` lists the classes that can be restored. Their base classes are also accepted. For
+    example, `Sequence` is accepted because a JSON array is restored as a `list`, which is a
+    `Sequence`.
     """
     if hint is Any or hint is inspect.Signature.empty or (hint, supported) in seen:
         return

@@ -84,8 +84,8 @@ class MultiLock:
                 scope, [get_controller(lease) for lease in leases.values()], error
             )
             raise
-        # While the locks are being acquired, losing one must always cancel the wait for the rest.
-        # Now that all of them are held, the `on_lost` option decides what a loss does.
+        # Apply the `on_lost` option only now that all the locks are held. Until this point, losing
+        # one lock had to cancel the wait for the others, regardless of `on_lost`.
         for lease in leases.values():
             get_controller(lease).cancel_on_loss = self._cancel_on_loss
         self._entries.append((scope, multi_lease))

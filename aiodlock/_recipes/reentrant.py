@@ -27,11 +27,13 @@ class ReentrantLease(Lease):
 
     def __init__(self, controller: LeaseController) -> None:
         super().__init__(controller)
-        self._entries: list[LeaseScope | None] = [None]  # One per acquisition, newest last.
+        # One entry per acquisition, newest last. An entry is the scope of the `async with` block
+        # that will release the acquisition, or None if there is no such block.
+        self._entries: list[LeaseScope | None] = [None]
         self._scopes: list[LeaseScope] = []  # Active `async with` blocks, innermost last.
-        # If the user discards a lease without releasing it, the watchdog keeps extending it until
-        # it is garbage-collected. Use weak references, so that the lease can be collected even
-        # while the task that acquired it is still running.
+        # If the user discards a lease without releasing it, the watchdog stops only when the lease
+        # is garbage-collected. Use weak references, so that the lease can be collected even while
+        # the task that acquired it is still running.
         self._owner = weakref.ref(get_current_owner() or self)
         controller.reentrant_lease_ref = weakref.ref(self)
 
@@ -97,9 +99,9 @@ class ReentrantLease(Lease):
             self._entries.remove(scope)
         if self._controller.is_active:
             return not self._entries
-        # The lease is marked as lost, but the lock may still be held on the server, for example
-        # when the client is closing. Code in the enclosing `async with` blocks is still running, so
-        # release the lock only when the outermost block exits.
+        # The lease is marked as lost, for example because the client is closing. However, the lock
+        # may still be held on the server, where it protects the code in the enclosing `async with`
+        # blocks. Release it only when the outermost block exits.
         return len(self._scopes) == 1
 
 

@@ -54,7 +54,7 @@ class AccessDeniedBackoff:
     async def wait(self, error: NotAllowedError) -> None:
         """Sleep before the next attempt, with exponential backoff.
 
-        The error is logged at most once a minute. Each time it is logged, the backoff restarts from
+        If no error has been logged in the last minute, first log `error` and reset the backoff to
         its initial delay.
         """
         if clock.now() >= self._log_after:
@@ -113,8 +113,8 @@ class CooldownShortener:
         """End the lock's cooldown early if `every` seconds have passed since the last run began.
 
         Returns:
-            The number of seconds to wait before calling this method again, or infinity if the
-            cooldown does not need to be shortened.
+            The number of seconds to wait before calling this method again. Infinity if there is
+            nothing left to do, because the cooldown is over or will end on time by itself.
         """
         snapshot = await self._lock._inspect()  # noqa: SLF001 - inspect() hides the stored value
         holder, now = next(iter(snapshot.holders), None), clock.now()
@@ -128,9 +128,8 @@ class CooldownShortener:
             # three cases:
             # - etcd does not record when a lock was acquired.
             # - With Redlock, the clocks of the nodes may differ.
-            # - The cooldown ends at most one TTL later than expected. The run may simply have
-            #   started late, because a lost reply can delay the start by up to one TTL after the
-            #   lock is acquired.
+            # - If a reply is lost, a run can start up to one TTL after the lock was acquired. That
+            #   may have happened if the cooldown ends within `every + ttl` of the acquisition.
             age = holder.held_for or 0.0
             if snapshot.votes or age + ttl_left <= self._every + self._lock.ttl:
                 age = 0.0

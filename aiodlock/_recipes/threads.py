@@ -1,4 +1,4 @@
-"""Run a blocking function in a thread, and delay the caller's cancellation until it ends."""
+"""Run a blocking function in a thread, and wait for it even if the caller is cancelled."""
 
 from __future__ import annotations
 

@@ -124,7 +124,8 @@ def lock_responses(*, timeout_status: int = 423) -> dict[int | str, dict[str, An
     responses: dict[int | str, dict[str, Any]] = {}
     for error_class, handler in _make_error_handlers(timeout_status, retry_after=0).items():
         if error_class is LockError:
-            # Leave status 500 out of the OpenAPI schema, because any route can return it.
+            # A generic `LockError` produces status 500. Any route can fail with that status, so
+            # there is no need to list it in the OpenAPI schema.
             continue
         schema = {"type": "object", "properties": {"detail": {"type": "string"}}}
         response = responses.setdefault(
@@ -161,9 +162,9 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
     being streamed.
 
     Args:
-        name: A template whose fields are path parameters, or a dependency that returns the lock
-            name. Path parameters are first converted to the types that the route declares. For an
-            `int` parameter, `042` and `42` therefore refer to the same lock.
+        name: A template for the lock name, or a dependency that returns the lock name. A template
+            is filled in with the path parameters, after they are converted to their declared types.
+            For example, if the parameter is an `int`, `042` and `42` refer to the same lock.
         wait_timeout: The maximum time to wait for the lock in seconds. It must be finite and at
             least 0.
         scope: When to release the lock. With `"function"`, the lock is released before the
@@ -281,9 +282,9 @@ def _make_lease_dependency(
             raise make_validation_error(_connection, [problem]) from error
         lock_options = dict(options)
         if not _is_async(_connection.scope["endpoint"]):
-            # A synchronous endpoint runs in a thread, which cannot be cancelled. So do not cancel
-            # the request when the lease is lost, because that would close dependencies that the
-            # thread is still using.
+            # A synchronous endpoint runs in a thread, which cannot be cancelled. Cancelling the
+            # request would close dependencies that the thread is still using. By default, let the
+            # endpoint finish even if the lease is lost.
             lock_options.setdefault("on_lost", "raise")
         async with _client.lock(_name, **lock_options).acquire() as lease:
             yield lease

@@ -37,7 +37,8 @@ class RedisFence:
 
     Args:
         redis: A `redis.asyncio.Redis` or `RedisCluster`, which you are responsible for closing. It
-            can use a different server than the locks. `protocol=3` requires redis-py 6.2 or newer.
+            can use a different server than the locks. If it was created with `protocol=3`, you need
+            redis-py 6.2 or newer.
         prefix: The key prefix. It must be at most 128 bytes in UTF-8, and must not contain `{`
             or `}`.
 
@@ -80,8 +81,8 @@ class RedisFence:
         Runs one script on the server. If the reply is lost and redis-py resends the request, that
         does not count as a second claim.
 
-        If the call is cancelled, the server may still store the claim. In that case only a newer
-        lease can claim the fence.
+        If the call is cancelled, the server may still store the claim. If it does, calling `claim`
+        again with the same lease raises `StaleFenceError`.
 
         Args:
             lease: A `Lease`, a `Term` or a `Grant`.
@@ -139,9 +140,10 @@ class RedisFence:
         """Add the equivalent of a `write` call to a pipeline. Does not contact the server.
 
         The fence protects only the commands that you pass here. Even if it rejects these commands,
-        the rest of the pipeline still runs. This method adds one entry to the list that
-        `pipeline.execute()` returns. Pass that entry to the fence's `replies()` method to find out
-        whether the write succeeded.
+        the rest of the pipeline still runs.
+
+        In the list that `pipeline.execute()` returns, the whole write appears as one entry. Pass
+        that entry to the fence's `replies()` method to find out whether the write succeeded.
 
         Args:
             pipeline: A pipeline of a `redis.asyncio.Redis`, with or without a transaction. Cluster
@@ -171,7 +173,8 @@ class RedisFence:
         Raises:
             StaleFenceError: The fence did not contain the lease's token, so none of the commands
                 passed to `queue` were run.
-            redis.RedisError: `reply` is an error, as returned by `execute(raise_on_error=False)`.
+            redis.RedisError: `reply` is an exception. This can happen if you called
+                `pipeline.execute(raise_on_error=False)`, which puts errors in the list of replies.
         """
         if isinstance(reply, Exception):
             raise reply

@@ -126,12 +126,12 @@ class SqlFence:
         rollback undoes the claim. If the call is cancelled, roll back the transaction.
 
         Each lease can claim the fence only once. If the response to a commit is lost, call `claim`
-        again to find out whether the commit succeeded. It succeeded if `claim` raises a
+        again to find out whether the commit succeeded. The commit succeeded if `claim` raises a
         `StaleFenceError` whose `stored_token` is the lease's own token.
 
         Args:
-            connection: A connection in a transaction. It must not be inside a savepoint that could
-                be rolled back separately.
+            connection: A connection in a transaction. Do not call `claim` inside a savepoint that
+                might be rolled back, because the transaction would then continue without the claim.
             lease: A `Lease`, a `Term` or a `Grant`.
 
         Raises:
@@ -155,8 +155,8 @@ class SqlFence:
         """Check that the lease's fencing token is still stored, and lock the row that stores it.
 
         If you run several transactions under one lease, call `claim` in the first transaction and
-        `check` in each later one, before you read any data. Runs one statement, or two if the check
-        fails. If the call is cancelled, roll back the transaction.
+        `check` in each later one, before you read any data. This method runs one SQL statement, or
+        two if the check fails. If it is cancelled, roll back the transaction.
 
         The check locks the fence's row until the transaction ends. Until then, a newer holder that
         calls `claim` has to wait. Other transactions that check the same lease also wait.

@@ -31,8 +31,8 @@ from ._scripts import (
 
 T = TypeVar("T")
 
-# A lock with a custom token or without a TTL is acquired in two requests. The first request stores
-# a temporary value in the lock's key, with this TTL.
+# A lock with a custom token or without a TTL is acquired in two requests. The first stores a
+# temporary value with this TTL. The second replaces it with the lock's real token and TTL, if any.
 CLAIM_TTL_MS: Final = 10_000
 # How long to keep waiting for the response to the last attempt after `blocking_timeout` expires.
 LAST_RESPONSE_TIMEOUT_S: Final = 0.1
@@ -85,8 +85,8 @@ class RedisPyAcquisition:
     async def attempt(self, *, response_deadline: float = math.inf) -> float | None:
         """Make one attempt to acquire the lock.
 
-        If the call is cancelled, this method rolls back the attempt before it raises
-        `CancelledError`. It waits at most 1 s, after which the rollback finishes in the background.
+        If the call is cancelled, this method waits up to 1 s for the attempt to be rolled back, and
+        then raises `CancelledError`. An unfinished rollback continues in the background.
 
         Args:
             response_deadline: The time on the event loop's clock by which the server must respond.
@@ -136,9 +136,9 @@ class RedisPyAcquisition:
                 f"Timed out acquiring lock {name!r}: no response from Redis within blocking_timeout"
             )
         error = request.exception()
-        # Roll back only if the lock's key may have been written. That is possible after a
-        # connection error. It is also possible if the acquisition takes two requests and only the
-        # second one failed, in which case `_claim_deadline` is set.
+        # Roll back if the lock's key may have been written despite the error. This can happen after
+        # a connection error, or in an acquisition that takes two requests. If `_claim_deadline` is
+        # set, the first of those requests succeeded and wrote the key.
         if error is not None and (isinstance(error, CONNECTION_ERRORS) or self._claim_deadline):
             cancelled = await _background_tasks.run_shielded(
                 self._roll_back(request), "rolling back", name
@@ -171,10 +171,10 @@ class RedisPyAcquisition:
         reply = await run_script(
             self._client, _SETTLE_SCRIPT, self._key, self._claim_token, self.token, ttl_ms
         )
-        # A reply of 2 means that the key already contained `self.token`. Either this request was
-        # sent twice, or our temporary token (the claim) expired and another client acquired the
-        # lock with the same `token` value. The claim cannot expire before `claim_deadline`, so
-        # until then a reply of 2 means success.
+        # A reply of 2 means that the key already contained `self.token`. Before `claim_deadline`,
+        # this can only mean that our request was sent twice, so we hold the lock. After that
+        # deadline, our temporary token may have expired, and another client may have acquired the
+        # lock with the same custom token.
         if reply.value == 1 or (reply.value == 2 and clock.now() < claim_deadline):
             return None
         return 0.0
@@ -224,7 +224,7 @@ async def release_lock(client: RedisClient, key: RedisKey, token: str | bytes) -
         raise
     reply = request.result()
     # If the first attempt deleted the key but its reply was lost, the retry finds nothing to
-    # delete. Therefore report success whenever the request was retried.
+    # delete. That looks the same as an expired lock, so assume that a retried release succeeded.
     return bool(reply.value) or reply.was_retried
 
 

@@ -53,8 +53,8 @@ class Lock(RedisPyLock):
         timeout: The lock's TTL in seconds. With None or 0, the lock never expires, even if its
             holder crashes. A warning about this is logged once per client.
         sleep: Seconds between attempts while someone else holds the lock. Each delay is randomly
-            shortened by up to 10%. If the holder's TTL ends during a delay, the next attempt is
-            made at that time.
+            shortened by up to 10%. If the lock is due to expire before the delay ends, the next
+            attempt is made as soon as it expires.
         blocking: Whether `acquire` waits for the lock by default.
         blocking_timeout: The maximum wait in seconds, or None to wait indefinitely.
         thread_local: If True, the lock object stores a separate token for each task. If False, all
@@ -94,7 +94,8 @@ class Lock(RedisPyLock):
             blocking_timeout=blocking_timeout,
             thread_local=thread_local,
         )
-        self.raise_on_release_error = raise_on_release_error  # redis-py 5 lacks this option.
+        # Set this attribute directly, because the base class in redis-py 5 has no such argument.
+        self.raise_on_release_error = raise_on_release_error
         self.local = TaskLocalTokenStore() if thread_local else SharedTokenStore()
 
     async def __aenter__(self) -> Self:
@@ -138,10 +139,10 @@ class Lock(RedisPyLock):
 
         Acquiring a free lock takes one script call, or two if the lock has no `timeout` or you pass
         a `token`. While someone else holds the lock, the client polls once every `sleep` seconds,
-        however many of its tasks are waiting.
+        regardless of how many tasks are waiting.
 
-        If the call is cancelled, the attempt is rolled back. The cancellation waits at most 1 s for
-        the rollback. If the rollback takes longer, it continues in the background.
+        If you cancel `acquire()`, it releases the lock in case it was just granted. This delays the
+        cancellation by at most 1 s. If the release takes longer, it continues in the background.
 
         Args:
             blocking: If False, make a single attempt. Defaults to the lock's setting.
@@ -167,8 +168,8 @@ class Lock(RedisPyLock):
     async def do_acquire(self, token: str | bytes) -> bool:
         """Make one attempt to acquire the lock with `token`, without changing `local.token`.
 
-        Runs at most two Lua scripts on the server. This method raises the same errors as `acquire`,
-        and behaves the same way when it is cancelled.
+        Returns whether the lock was acquired. Errors and cancellation are handled as in `acquire`.
+        The attempt makes at most two script calls.
         """
         return await self._create_acquisition(token).attempt() is None
 

@@ -24,9 +24,9 @@ from ._scripts import RedisClient, RedisKey
 # Acquire requests may use about a third of redis-py 8's default connection pool. The rest of the
 # pool remains available for releasing locks and for the application's own commands.
 _MAX_CONCURRENT_ATTEMPTS: Final = 32
-# A task's timeout may expire while the task is still waiting for its turn to send a request. The
-# task then keeps waiting as long as the server is responding to other tasks. This is how often it
-# checks that the server is still responding.
+# Every task should get at least one attempt to acquire the lock. If a task's timeout expires before
+# its turn to send a request, it keeps waiting as long as the server is responding to other tasks.
+# The task checks for such responses at this interval.
 _PROGRESS_CHECK_INTERVAL_S: Final = 1.0
 
 # There is one limiter for each combination of event loop, client and cluster node. A limiter is

@@ -52,7 +52,7 @@ def read_script_file(name: str) -> LuaScript:
 
 
 class ScriptReply(NamedTuple):
-    """The result of a script call, which may have been sent more than once."""
+    """The value that a script returned, and whether the call was retried."""
 
     value: Any
     was_retried: bool
@@ -148,9 +148,10 @@ class _ScriptRequest:
     async def _send_to_cluster(self, cluster: RedisCluster, args: tuple[CommandArg, ...]) -> Any:
         await cluster.initialize()
         self.send_count += 1
-        # The caller needs to know whether the script may have run twice, but the cluster client
-        # retries requests silently. Therefore, send the first attempt directly to the key's node.
-        # Later attempts use the cluster client, which can find the key's new node after a failover.
+        # `cluster.execute_command` retries silently, which would hide from the caller that the
+        # script may have run twice. Bypass it on the first attempt, and send the script directly to
+        # the key's node. Use it on later attempts, because it can find the key's new node after a
+        # failover.
         if self.attempt_count == 1:
             try:
                 node = cluster.get_node_from_key(self._key)  # type: ignore[arg-type]

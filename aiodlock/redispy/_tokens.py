@@ -1,4 +1,4 @@
-"""Storage for the token that proves ownership of a lock, kept per task or per lock object."""
+"""Classes that store a lock's owner token, either one per task or one per lock object."""
 
 from __future__ import annotations
 

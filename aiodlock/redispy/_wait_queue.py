@@ -130,9 +130,9 @@ class LocalWaitQueue:
                     if await self._attempt(waiter, acquisition, deadline):
                         return True
                 except RedisTimeoutError:
-                    # An attempt can time out just because the deadline has been reached. If an
-                    # earlier attempt found the lock held, treat this as an ordinary failure to get
-                    # the lock, and return False instead of raising a network error.
+                    # A timeout at the deadline may only mean that the caller's waiting time ran
+                    # out. If an earlier attempt found the lock held, return False for such a
+                    # timeout instead of raising a network error.
                     if not was_refused or loop.time() < deadline - _LAST_ATTEMPT_MARGIN_S:
                         raise
                     return False

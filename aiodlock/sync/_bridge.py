@@ -33,8 +33,9 @@ def acquire(
 ) -> _T:
     """Run `function`, which acquires a lock, on the background loop and return its result.
 
-    If the calling thread is interrupted, `function` is cancelled. If it has already acquired the
-    lock, `undo` is called with its result to release the lock.
+    If the calling thread is interrupted, for example by Ctrl-C, `function` is cancelled. If
+    `function` has already acquired the lock, its result is passed to `undo`, which releases the
+    lock.
     """
     check_no_running_loop(name)
     call = Call(function)

@@ -237,7 +237,8 @@ class LockClient:
         ticket remains valid or the lock is released.
 
         Args:
-            ticket: The ticket from a blocking or async client with the same server and prefix.
+            ticket: The value that `Lease.hand_over` returned. It can come from a blocking or async
+                client, which must use the same server and prefix as this client.
             options: `ttl`, `auto_extend`, `max_hold` and `hold_at_least`, as in `lock`.
 
         Raises:
@@ -353,7 +354,7 @@ _async_clients: weakref.WeakSet[aiodlock.LockClient] = weakref.WeakSet()
 
 @atexit.register
 def _release_leases_at_exit() -> None:
-    """Release the remaining leases, except those of threads that are still running.
+    """Release the leases that belong to the current thread or to threads that have finished.
 
     The clients stay open, because daemon threads and other exit handlers may still use them.
     """

@@ -54,8 +54,8 @@ class SqlFence:
         the fence for the same lock, this method waits for that transaction to end.
 
         Args:
-            connection: A connection in a transaction. It must not be inside a savepoint that could
-                be rolled back separately.
+            connection: A connection in a transaction. Do not call `claim` inside a savepoint that
+                might be rolled back, because the transaction would then continue without the claim.
             lease: A `Lease` or a `Grant`.
 
         Raises:

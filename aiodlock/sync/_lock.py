@@ -101,7 +101,7 @@ class Lease(_bridge.BlockingContextManager["Lease"]):
 
     @property
     def holder(self) -> str:
-        """The `<label>:<client id>` that identifies this client in logs and `inspect()`."""
+        """This client's holder ID (`<label>:<client id>`), as shown in logs and by `inspect()`."""
         return self._async_lease.holder
 
     @property
@@ -190,7 +190,7 @@ class Lease(_bridge.BlockingContextManager["Lease"]):
         Requires the PostgreSQL backend. Call this method at the start of each transaction. It runs
         one statement on `connection`, in the calling thread. If the isolation level is REPEATABLE
         READ or SERIALIZABLE, it also makes one request on the `LockClient`'s own connection. If the
-        call is interrupted, roll back the transaction.
+        call is interrupted, for example by Ctrl-C, roll back the transaction.
 
         Args:
             connection: A connection to the database that stores the locks: `django.db.connection`,
@@ -355,8 +355,8 @@ class Lock(_bridge.BlockingContextManager[Lease]):
         """Acquire the lock and return its lease, or return None if the wait times out.
 
         By default, this makes one attempt and does not join the queue. Queued waiters have
-        priority, so the result is also None if the lock is free but others are waiting for it. An
-        interruption has the same effect as in `acquire`.
+        priority, so the result is also None if the lock is free but others are waiting for it.
+        `KeyboardInterrupt` and other interruptions are handled as in `acquire`.
 
         Args:
             wait_timeout: Maximum wait in seconds, or None for no limit. Defaults to one attempt.

@@ -84,9 +84,9 @@ async def paused(
 
     Args:
         locks: The client that the code under test uses.
-        cancel_after: The delay in seconds between the end of the pause and the cancellation of the
-            lock holders. Use it to test a write that a holder makes before it learns that it has
-            lost the lock. `lease.check()` raises immediately, regardless of this delay.
+        cancel_after: How many seconds to wait after the pause before cancelling the tasks that held
+            the locks. During this delay the tasks keep running, so you can test what happens when
+            they write without the lock. `lease.check()` raises an error even during the delay.
 
     Yields:
         A second client on the same backend. Use it to act as another process during the pause.
@@ -192,9 +192,9 @@ async def _revoke_leases(
 ) -> None:
     """Mark leases as lost and remove them from the backend, without cancelling their holders.
 
-    If the same client is also waiting for one of these locks, releasing the lock could hand it
-    straight back to that client. To prevent this, pass the client's pending acquisitions as
-    `acquire_loops`. Those that are waiting for these locks are removed from the wait queues first.
+    If another task of the holder's client is waiting for one of the locks, the release could hand
+    the lock straight back to that client. To prevent this, pass the client's pending acquisitions
+    as `acquire_loops`. They are removed from each lock's queue before the lock is released.
     """
     lock_names = {controller.name for controller in controllers}
     acquisitions = [
@@ -219,7 +219,7 @@ async def _revoke_leases(
         release_task = controllers[0].background.start(release_all(), "releasing")
         # If the calling task holds one of the lost leases, it may be cancelled during this wait.
         # Shield the wait so that the releases finish first. Each release has its own timeout, so
-        # none is needed here.
+        # the wait does not need one.
         if cancelled := await wait_shielded(release_task, timeout=math.inf):
             raise cancelled
 
@@ -263,7 +263,7 @@ def _simulate_outage(runtime: ClientRuntime, message: str) -> Iterator[None]:
 
 
 def _list_request_methods(backend: Backend) -> set[str]:
-    """Return the names of the abstract async methods that `backend` uses to send requests."""
+    """Return the names of the `backend` methods that send requests to the server."""
     return {
         name
         for base in type(backend).__mro__

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Self
 
-START_TIMEOUT_S = 60.0  # Applies only if the server hangs. A crash is detected immediately.
+START_TIMEOUT_S = 60.0  # How long to wait for a newly started server to respond.
 POLL_INTERVAL_S = 0.003
 PROBE_TIMEOUT_S = 0.25
 MAX_PORT_ATTEMPTS = 10
@@ -147,7 +147,7 @@ class LockServer:
     def restart(self) -> None:
         """Kill the server and start it again on the same port.
 
-        With Redis, this blocks the calling thread for about 0.1 s.
+        This method blocks until the server is ready, which takes about 0.1 s for Redis.
         """
         self.kill()
         self._spawn(self.port)

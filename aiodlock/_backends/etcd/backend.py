@@ -49,16 +49,16 @@ from .wakeups import DeletionWatcher
 
 _T = TypeVar("_T")
 
-# The maximum number of concurrent requests in each category. `acquire_limits` normally keeps the
-# number of acquire requests below this maximum. However, it does not count requests that keep
-# running after their callers have timed out or been cancelled.
+# The maximum number of concurrent requests in each category. Acquire requests are also limited by
+# `acquire_limits`, but that limit does not count requests that keep running after their callers
+# have timed out or been cancelled. The "acquire" limit here counts those requests too.
 _CONCURRENCY_LIMITS: Final = {"acquire": 24, "extend": 4, "release": 64, "other": 4}
-# How often a waiter rereads the lock's queue from etcd while it is far from the front.
-# `_UNWATCHED_LIST_INTERVAL_S` is used when the client is not watching etcd for deleted keys.
+# How often a waiter that is far from the front of a lock's queue rereads the queue from etcd. The
+# first interval applies while the client is watching etcd for deleted keys, the second otherwise.
 _LIST_INTERVAL_S, _UNWATCHED_LIST_INTERVAL_S = 6.0, 1.0
-# The final attempt to acquire a lock has a short timeout, so it can time out even if etcd is
-# healthy. If etcd replied "lock is held" less than this many seconds before that attempt, the
-# client reports that the lock is held instead of reporting a connection error.
+# A waiter's last attempt before `wait_timeout` expires has little time, so it can time out even if
+# etcd is healthy. If etcd replied "lock is held" less than this many seconds before that attempt,
+# the client reports that the lock is held instead of reporting a connection error.
 _MAX_REFUSAL_AGE_S: Final = 2.0
 # One poll (an attempt to acquire a lock) can take up to this many requests, so its timeout is this
 # number times `request_timeout`. With a shorter timeout, clients of a busy etcd server would keep
@@ -83,8 +83,8 @@ class _LocalWaiters:
 
         The waiter can skip the read in either of these cases:
 
-        - Another waiter of this client is ahead of it in the queue.
-        - It read the queue less than `max_age_s` seconds ago, and was far from the front.
+        - Another waiter of this client is ahead of `contender` in the queue.
+        - `contender` read the queue less than `max_age_s` seconds ago, and was far from the front.
         """
         if contender.is_far_from_head(max_age_s):
             return True
@@ -228,8 +228,9 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         if isinstance(result, Granted):
             return result
         remaining = await self._lease_pool.time_to_live(result.holder.lease_id)
-        # Remove a cooldown that has ended but is still stored in etcd. Skip this if etcd reports a
-        # TTL of zero, because a new etcd leader also reports zero for leases it has not loaded yet.
+        # etcd can keep a cooldown after it has ended. Detect this from the TTLs that etcd reported
+        # earlier, and remove the cooldown. Ignore a TTL of zero: it does not prove that the
+        # cooldown has ended, because a new etcd leader reports zero until it has loaded the lease.
         if remaining and result.holder.is_cooldown:
             remaining = self._cooldowns.observe(result.holder.lease_id, remaining)
             if remaining <= 0:
@@ -311,7 +312,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         contender = self._create_contender(name, token)
 
         async def break_lock() -> ReleaseResult:
-            # On a retry, the attempt that timed out may still be running. Wait for it to finish.
+            # If an earlier attempt timed out, it may still be running. Wait for it to finish.
             async with contender.mutex:
                 return await contender.break_lock()
 

@@ -1,8 +1,8 @@
 """Delete keys explicitly, because etcd may expire them much later than intended.
 
-Whenever etcd restarts or elects a new leader, it resets all leases to their full TTL. If that
-happened near the end of a 24-hour cooldown, the cooldown would start again and delay a daily job by
-a day. Repeated leader changes could delay the job indefinitely.
+Whenever etcd restarts or elects a new leader, it resets all leases to their full TTL. If we relied
+on expiry alone, a leader change near the end of a 24-hour cooldown would keep the lock unavailable
+for another 24 hours. Repeated leader changes could keep it unavailable indefinitely.
 """
 
 from __future__ import annotations
@@ -65,7 +65,8 @@ async def _retry_until_success(request: Callable[[], Awaitable[object]], start_a
     while (remaining := start_at - clock.now()) > 0:  # noqa: ASYNC110 - a timer may fire slightly early
         await asyncio.sleep(remaining)
     for failures in itertools.count(1):
-        # Also retry after a LockError, because even a rejected login may be temporary.
+        # A LockError usually means that retrying will not help. Retry anyway, because the cause may
+        # be temporary. For example, a login that is rejected now may be accepted later.
         with contextlib.suppress(TransientError, LockError):
             await request()
             return

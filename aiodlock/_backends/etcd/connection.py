@@ -7,10 +7,10 @@ This module never retries a request that etcd may already have applied, because 
 knows whether it is safe to apply the request twice.
 
 Normally, a request that finds no idle connection opens a new one. On a slow network, the request
-can time out before that connection is open. The client then tries again in a background task, which
-uses the connect timeout instead of the shorter request timeout. If that attempt succeeds but is
-slow, the client opens later connections in the background too, and requests wait for them. Requests
-go back to opening their own connections once a background attempt is fast or fails.
+can time out before that connection is open. The client then connects in a background task, which
+uses the connect timeout instead of the shorter request timeout. If the task succeeds but takes a
+long time, the client opens later connections in the background too, and requests wait for them.
+This continues until a background task either connects quickly or fails to connect.
 """
 
 from __future__ import annotations
@@ -78,8 +78,8 @@ class EtcdGateway:
         self._reply_timeout = ReplyTimeout(request_timeout)
         self._connect_timeout = resolve_connect_timeout(url.connect_timeout, request_timeout)
         self._connect_task: asyncio.Task[TransientError | None] | None = None
-        # The state of the request that `_connect` is sending, if any. When `_fail_over` aborts
-        # requests, it skips this one.
+        # The request that `_connect` is sending to open a new connection, if any. `_fail_over`
+        # never aborts this request.
         self._connect_state: RequestState | None = None
         self._has_explicit_timeout = url.connect_timeout is not None
         self._are_connections_slow = False
@@ -176,7 +176,8 @@ class EtcdGateway:
         async with self._send_with_failover("/version") as response:
             version = extract_server_version((await response.read()).decode(errors="replace"))
         self._checked_member = response.member
-        # Check the flag again, because another task may have logged the warning during the request.
+        # Another task may have logged the warning while this one waited for the response. Check
+        # `_should_check_version` again, so that the warning is not logged twice.
         if self._should_check_version and version and has_known_bugs(version):
             self._should_check_version = False
             _log.warning(
@@ -221,8 +222,8 @@ class EtcdGateway:
         self, member: ServerAddress, response: Json, ignore_code: int | None
     ) -> Json:
         if "code" not in response:
-            # The Raft term normally only increases, but it is reset when a cluster is restored from
-            # a backup. Increment `epoch` whether the term went up or down.
+            # Compare with `!=` rather than `>`, because the Raft term can go down when a cluster is
+            # restored from a backup.
             if (term := response["header"].get("raft_term", self._raft_term)) != self._raft_term:
                 self._raft_term = term
                 self.epoch += 1
@@ -282,8 +283,8 @@ class EtcdGateway:
                 async with client.send(state, path, headers, body, reuse_timeout) as response:
                     yield response
                 return
-            # When the caller's timeout expires, the request is cancelled. Catch BaseException so
-            # that the client switches to the next server in that case too.
+            # If the caller's timeout expires, the request ends with CancelledError. Catch that too,
+            # so that the client can switch to the next server, as it does after other failures.
             except BaseException as error:
                 self._on_request_failed(http, state, sent_at)
                 if not isinstance(error, HTTP_ERRORS):
@@ -303,9 +304,8 @@ class EtcdGateway:
         raise ConnectError(f"cannot connect to etcd at {'; '.join(failures)}") from cause
 
     async def _resolve_member(self, http: HttpClient, state: RequestState) -> None:
-        # Only resolve the host name if there is no open connection. Otherwise, a DNS server that
-        # returns a different address each time would make the client keep switching between etcd
-        # servers.
+        # DNS may return a different etcd server for each lookup. To avoid switching servers all the
+        # time, resolve the host name only if there is no open connection.
         if not http.is_connected(state.member):
             async with asyncio.timeout(state.timeout):
                 state.member = await self._members.resolve_current()
@@ -319,9 +319,9 @@ class EtcdGateway:
         # Switch to the next server, except in two cases:
         # - The request was a watch that had already started. Watches can end even when the server
         #   is healthy.
-        # - The request had to open a new connection, and connections are known to be slow to open.
-        #   Switching closes all idle connections, so it would waste any connection that the client
-        #   has just opened in the background.
+        # - The request had to open a new connection, and connecting is known to be slow. The client
+        #   then opens connections in the background, and switching servers would close them before
+        #   they could be used.
         is_slow = self._are_connections_slow and state.is_connection_new
         if not (state.is_stream and state.may_be_sent) and not is_slow:
             self._fail_over(state.member)
@@ -387,8 +387,8 @@ class EtcdGateway:
             return failure
         finally:
             self._connect_state = None
-        # Switch to the server that accepted this connection, unless other requests have connected
-        # to a different server in the meantime.
+        # Send future requests to the server that accepted this connection. However, if a different
+        # server is now the current one and has an idle connection, keep using that server.
         current = self._members.current
         if state.is_connection_new and (
             state.member == current or not http.has_idle_connection(current)
@@ -403,8 +403,8 @@ class EtcdGateway:
             return
         self._members.advance_past(member)
         # Close the idle connections and the watch stream, because they may be broken too. Abort the
-        # requests in flight only if there is another server to send them to. Otherwise, let them
-        # keep waiting, because the server may still respond.
+        # requests in flight so that they can be sent to another server. If there is no other
+        # server, let them keep waiting, because this one may still respond.
         current = self._members.current
         for http in filter(None, (self._http, self._stream_http)):
             http.abort(

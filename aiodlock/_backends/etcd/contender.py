@@ -84,9 +84,9 @@ class EtcdContender:
         # The etcd lease that the key is attached to. None if there is no key, or if a request to
         # move the key to another lease got no response.
         self.lease: EtcdLease | None = None
-        # If a request to create the key gets no response, etcd may still create the key later. This
-        # is the etcd lease that the key would be attached to. To leave no key behind, the client
-        # revokes this lease before the next attempt, or when this contender is released.
+        # The etcd lease used in a request to create the key, if that request got no response. etcd
+        # may still create the key later. To leave no key behind, the client revokes this lease
+        # before the next attempt, or when this contender is released.
         self._in_doubt_lease: EtcdLease | None = None
         # The time at which the lock expires, as of the latest grant or extension. The lock's key in
         # etcd must exist at least until then.
@@ -329,10 +329,11 @@ class EtcdContender:
     async def _replace_outdated_lease(self, ttl: float, valid_until: float) -> bool:
         """Move the key to a new etcd lease if its lease was granted by a former etcd leader.
 
-        A former leader may wrongly revoke the leases that it granted (see `lease_pool.py`). The
-        client detects a change of leader from the Raft term (the election number) in etcd's
-        replies. Only a linearizable request is guaranteed to return the current term, so a lock
-        holder must make one before calling this method.
+        A former leader may wrongly revoke the leases that it granted (see `lease_pool.py`).
+
+        The client learns about a new leader from etcd's replies, but some replies can be out of
+        date. A lock holder must therefore make a write or a linearizable read before calling this
+        method.
 
         If etcd elects another leader during the move, the key is moved again. All of the moves
         together must finish within the request timeout.

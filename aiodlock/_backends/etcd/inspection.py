@@ -18,7 +18,8 @@ from .keys import (
 )
 from .lease_pool import EtcdLeasePool
 
-_MAX_LISTED_WAITERS: Final = 20  # Reading each waiter's TTL takes one request.
+# List only this many waiters, because reading each waiter's TTL takes a separate request.
+_MAX_LISTED_WAITERS: Final = 20
 _PAGE_SIZE: Final = 1000
 
 

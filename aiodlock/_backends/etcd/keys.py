@@ -48,9 +48,9 @@ class LockEntry(NamedTuple):
 
     @property
     def lease_value(self) -> str:
-        """The lease value, in the form `<owner token>/<fencing token>`.
+        """The string `<owner token>/<fencing token>`, which identifies this key's lease.
 
-        For a key that another library created, this is the last segment of the key instead.
+        If another library created the key, the value is the last segment of the key's path instead.
         """
         value = tokens.format_lock_value(self.owner, self.revision)
         return value if tokens.parse_lock_value(value) else self.owner
@@ -59,7 +59,8 @@ class LockEntry(NamedTuple):
     def waited_s(self) -> float:
         """The number of seconds since the key was written.
 
-        Use this only for display, because it compares the clocks of two different machines.
+        The write time comes from the clock of the client that wrote the key, which may differ from
+        the local clock. Use the result only for display.
         """
         payload_match = _PAYLOAD_PATTERN.fullmatch(self.payload)
         return max(0.0, time.time() - float(payload_match[1])) if payload_match else 0.0
@@ -80,7 +81,11 @@ def parse_entries(response: Json) -> list[LockEntry]:
 
 
 def build_key_payload(sequence: int, *, is_cooldown: bool = False) -> str:
-    """Return the value to store in a key. A higher `sequence` gives a value that sorts later."""
+    """Return the value to store in a holder's or waiter's key.
+
+    The value starts with `sequence`, which increases with each update of the key. A transaction can
+    therefore compare values to stop a delayed request from overwriting a newer update.
+    """
     return encode_base64(
         f"{sequence:012} {_COOLDOWN_MARKER if is_cooldown else format(time.time(), '.3f')}"
     )

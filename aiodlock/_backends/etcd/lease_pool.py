@@ -88,7 +88,10 @@ class EtcdLeasePool:
         return lease.epoch == self._gateway.epoch
 
     async def keep_alive(self, lease: EtcdLease, valid_until: float) -> bool:
-        """Renew `lease` if it would expire before `valid_until`. Return False if it has expired."""
+        """Renew `lease` if it would expire before `valid_until`.
+
+        Return False if etcd reports that the lease has already expired, and True otherwise.
+        """
         if lease.expires_at < valid_until:
             sent_at = clock.now()
             response = await self._gateway.request("lease/keepalive", {"ID": lease.id})
@@ -100,8 +103,8 @@ class EtcdLeasePool:
     def recycle(self, lease: EtcdLease | None) -> None:
         """Return `lease` to the pool for reuse.
 
-        The caller must make sure that the lease has no key, and that no delayed request can still
-        attach a key to it.
+        The caller must make sure that no etcd key is attached to the lease, and that no delayed
+        request can still attach one.
         """
         if lease is not None:
             self._idle.append(lease)

@@ -3,8 +3,8 @@
 aiohttp automatically retries only idempotent HTTP methods. Every request that changes a lock is a
 POST, so aiohttp never sends it twice.
 
-This module adds two features that failover needs. It records whether a failed request may have been
-sent, and it can close all connections to one server.
+To let the client switch to another server after a failure, this module records whether a failed
+request may have reached the server. It can also close all connections to one server.
 """
 
 from __future__ import annotations
@@ -79,8 +79,8 @@ class _TrackingConnector(aiohttp.TCPConnector):
         # The number of connections is unlimited, so that a request to extend a lease never waits
         # behind the requests of waiters.
         #
-        # The resolver is never used, because we connect to IP addresses. It is passed only so that
-        # aiohttp does not create its default resolver, which starts aiodns if that is installed.
+        # We connect to IP addresses, so aiohttp never needs a DNS resolver. Pass one anyway, or
+        # aiohttp would create its default resolver, which can start the aiodns library needlessly.
         super().__init__(
             limit=0,
             keepalive_timeout=_IDLE_TIMEOUT_S,
@@ -111,15 +111,15 @@ class _TrackingConnector(aiohttp.TCPConnector):
     def _abort_transport(self, transport: asyncio.Transport) -> None:
         del self.users[transport]
         # Abort instead of closing, because a normal TLS shutdown would wait for an unresponsive
-        # server. On early releases of Python 3.11 and 3.12, aborting a TLS transport that is
-        # already closed raises AttributeError.
+        # server. Ignore the AttributeError that early releases of Python 3.11 and 3.12 raise if the
+        # TLS transport is already closed.
         with contextlib.suppress(AttributeError):
             transport.abort()
 
     def __del__(self, _warnings: Any = None) -> None:
         """Disable aiohttp's finalizer.
 
-        In a forked child process, it would close connections that the parent is still using.
+        In a forked child, the finalizer would close connections that the parent is still using.
         """
 
 
@@ -180,8 +180,9 @@ class HttpClient:
         take another `state.timeout` seconds, with two exceptions:
 
         - A streaming request has no time limit.
-        - If the connection is left over from another task, it may have been idle for so long that a
-          firewall has dropped it. To detect this sooner, the shorter `reuse_timeout` applies.
+        - If the connection was last used by another task, the limit is `reuse_timeout`. Such a
+          connection may have been idle for so long that a firewall has dropped it, and a short
+          limit detects this quickly.
         """
         connector, task, limit = (
             self._connector,
@@ -192,8 +193,6 @@ class HttpClient:
         def on_connect(transport: asyncio.Transport) -> None:
             previous = connector.users.get(transport)
             state.is_connection_new = previous is None
-            # A connection left over from another task may have been idle so long that a firewall
-            # has dropped it. Use the shorter `reuse_timeout` to detect a dead connection sooner.
             if previous is not None and previous.task() is not task:
                 state.timeout = reuse_timeout
             connector.users[transport], state.may_be_sent = state, True

@@ -61,7 +61,8 @@ class DeletionWatcher:
     def ensure_running(self) -> None:
         """Start the watch, or postpone its idle timeout if it is already running.
 
-        Every poll calls this method, so a broken watch is restarted by the next poll.
+        A waiter calls this method each time it polls for a lock. If the watch has failed, the next
+        poll therefore restarts it.
         """
         self._needed_until = asyncio.get_running_loop().time() + _IDLE_TIMEOUT_S
         if self._task is None or self._task.done():
@@ -87,12 +88,13 @@ class DeletionWatcher:
             del self._waiters_by_predecessor[contender.predecessors[-1].key]
 
     def expect_deletion_event(self, entry: LockEntry, seen_revision: int) -> None:
-        """Start a timer if the watch has yet to report a deletion that a poll has already found.
+        """Check that the watch still works, after a poll finds that `entry` was deleted.
 
-        `entry` is the deleted entry, and `seen_revision` is an etcd revision at which it still
-        existed. The timer starts only if the watch began at or before that revision, because a
-        later watch may never see the deletion. If the watch then receives no message within the
-        request timeout, it is considered broken.
+        If the watch has not reported the deletion yet, it must receive a message within the request
+        timeout, or it is considered broken.
+
+        `seen_revision` is an etcd revision at which `entry` still existed. A watch that started
+        after that revision may have missed the deletion, so it is not checked.
         """
         if seen_revision >= self._start_revision and not self._is_deleted(entry):
             self._start_response_timeout()
@@ -116,8 +118,7 @@ class DeletionWatcher:
         for contender, wake in waiters.values() if was_subscribed else ():
             contender.predecessors = []
             wake()
-        # Back off before the watch is restarted. Sleeping here is enough, because a new watch
-        # starts only after this task has finished.
+        # A new watch cannot start until this task finishes, so this sleep delays the next attempt.
         await asyncio.sleep(_RETRY_DELAY_S)
 
     async def _read_stream(self) -> None:

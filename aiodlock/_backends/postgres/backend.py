@@ -241,8 +241,8 @@ class PostgresBackend(
         )
         state.release_count -= 1
         acquisition.handed_over = None
-        # An earlier acquire request got no reply and may still reach the server. Send a release,
-        # which stores a tombstone that makes the server reject that request.
+        # If an earlier acquire request got no reply, it could still reach the server and take the
+        # lock again. Send a release, so that the server knows to reject that late request.
         if state.pending_acquires:
             with suppress(TransientError):
                 await self.release(acquisition, timeout=timeout)
@@ -340,11 +340,11 @@ class PostgresBackend(
 
     @property
     def is_subscribed(self) -> bool:
-        # Waiters poll frequently while this property is False. Behind a connection pooler, the
-        # client can never subscribe to notifications. If it also has more waiters than fit in one
-        # batch of requests, their polls would delay the waiter whose turn is next. In that case,
-        # pretend to be subscribed so that the waiters poll less often. This client's first waiter
-        # for each lock still polls frequently, because `HeadWaiterPoller` wakes it.
+        # Behind a connection pooler, the client cannot subscribe to notifications, so its waiters
+        # poll frequently. If there are too many polls for one batch of requests, they delay the
+        # waiter that is next in line. In that case, return True so that the waiters poll less
+        # often. `HeadWaiterPoller` still makes the client's first waiter for each lock poll
+        # frequently.
         return self._batcher.is_subscribed or (
             self._batcher.is_pooled and len(self._waiters) > MAX_BATCH_SIZE
         )

@@ -8,8 +8,8 @@ A dedicated task sends the requests, so cancelling a caller never interrupts a r
 call is not sent if its caller has stopped waiting.
 
 If a request fails, the connection is closed and all pending calls fail. The next call reconnects.
-One error is handled differently: if another transaction has locked the row of a lock, the calls for
-that lock are queued again, and the other calls proceed.
+However, if the request failed because another transaction has locked a row, the connection stays
+open. The calls that need that row are queued again, and the other calls proceed.
 
 A firewall can drop an idle connection without telling either side. If a connection stays silent for
 half of a call's timeout, the call is therefore also sent on a new, temporary connection, and the
@@ -38,8 +38,8 @@ from .connection import PostgresDatabase, translate_error
 
 MAX_BATCH_SIZE: Final = 100
 # The query `_CANCEL_ABANDONED` cancels procedure calls that are still running after their timeout.
-# A client with a short timeout must not cancel the calls of a client with a longer one, so
-# `_STATEMENT` includes the timeout in a SQL comment, and the query matches the exact SQL text.
+# Clients can have different timeouts, so each client must cancel only calls with the same timeout
+# as its own. To identify those calls, `_STATEMENT` includes the timeout in a SQL comment.
 _STATEMENT: Final = "CALL {schema}.aiodlock_v1($1, $2, $3, NULL) /* timeout {timeout_ms} ms */"
 _CANCEL_ABANDONED: Final = """
 SELECT pg_cancel_backend(pid) FROM pg_stat_activity
@@ -61,7 +61,7 @@ class _Session(NamedTuple):
 
 
 class NotificationHandler(Protocol):
-    """Receives the notifications of a `RequestBatcher`."""
+    """Handles the PostgreSQL notifications that arrive on a `RequestBatcher`'s connection."""
 
     def on_notification(self, message: str) -> None:
         """Handle a notification. Do not trust `message`, because any database user can send it."""
@@ -271,10 +271,10 @@ class RequestBatcher:
         timeout_ms = min(clock.to_milliseconds(self._request_timeout), _MAX_TIMEOUT_MS)
         statement = _STATEMENT.format(schema=self._database.schema, timeout_ms=timeout_ms)
         # While a PostgreSQL process waits for a standby to confirm a commit, it does not notice
-        # that its client has disconnected. Each timed-out request could thus leave a process
-        # running. On a direct connection, set `statement_timeout` to prevent that. Behind a
-        # connection pooler, that setting would also affect other applications that share the
-        # session, so cancel any timed-out requests that are still running instead.
+        # that its client has disconnected. A request can therefore keep running on the server after
+        # the client has timed out. On a direct connection, `statement_timeout` stops such requests.
+        # Behind a connection pooler, the setting would affect other applications that share the
+        # session. In that case, find the abandoned requests and cancel them explicitly.
         if is_pooled:
             with suppress(asyncpg.InsufficientPrivilegeError):
                 await connection.execute(_CANCEL_ABANDONED, statement, timeout_ms)
@@ -302,10 +302,10 @@ class RequestBatcher:
 
 
 class _HedgeBatcher(RequestBatcher):
-    """Sends a second copy of the calls that have had no reply on the main connection.
+    """Resends calls on a temporary connection when the main connection does not reply.
 
-    This batcher disconnects as soon as it is idle. It therefore always uses a new connection, which
-    a firewall cannot have dropped for inactivity.
+    A firewall can silently drop an idle connection. To prevent that from happening to the temporary
+    connection too, this batcher disconnects as soon as it has no calls left.
     """
 
     async def _send_all(self) -> None:
@@ -313,4 +313,4 @@ class _HedgeBatcher(RequestBatcher):
         self._drop_connection(self._connection)
 
     def _fail_call(self, call: ProcedureCall, error: BaseException) -> None:
-        """Ignore the error, because the call may still succeed on the main connection."""
+        """Do nothing: only the copy failed, and the original call may still succeed."""

@@ -59,8 +59,8 @@ class ProcedureCall:
         """Return the call's arguments as one row of the batch.
 
         This method is called just before the batch is sent, when no other request is in flight on
-        the same connection. It runs again if the reply is slow and the call is resent on a second
-        connection.
+        the same connection. If the reply is slow, the client resends the call on a second
+        connection and calls this method again.
         """
         durations = str(self.duration_ms), str(self.secondary_ms)
         return [self.operation, self.key, self.owner, self.holder_slot, *durations, self.payload]
@@ -70,7 +70,7 @@ class ProcedureCall:
         self.timeout_message = "the lock's row in aiodlock_lease is locked by another transaction"
 
     def on_reply(self, reply: list[Any]) -> None:
-        """Handle the server's reply, even if the caller has stopped waiting."""
+        """Handle the server's reply. Runs even if no task is awaiting the result anymore."""
         self.resolve(reply)
 
     def resolve(self, result: CallResult) -> None:
@@ -86,9 +86,10 @@ class AcquisitionCallCounts:
 
 
 class OwnerScopedCall(ProcedureCall):
-    """A call that belongs to one acquisition.
+    """A stored procedure call that is made on behalf of one acquisition.
 
-    If `value` is given, the call takes effect only if the lock's current lease has that value.
+    The call identifies the lock's owner by the acquisition's owner token. To identify the owner by
+    the full value stored in the lock instead, pass that value as `value`.
     """
 
     def __init__(
@@ -149,8 +150,9 @@ class AcquireCall(OwnerScopedCall):
     def on_reply(self, reply: list[Any]) -> None:
         self.state.pending_acquires -= 1
         is_stored = reply[0] == "owned" or (reply[0] == "refused" and self.secondary_ms > 0)
-        # A call that was sent on two connections gets two replies. A release is needed if either
-        # request created a lease or a queue entry.
+        # If the server is slow to reply, the request is sent again on a second connection, so this
+        # method can run twice. A release is needed if either request created a lease or a queue
+        # entry, or is still unanswered.
         self._is_stored = self._is_stored or is_stored
         self.acquisition.needs_release = self._is_stored or self.state.pending_acquires > 0
         super().on_reply(reply)

@@ -38,9 +38,10 @@ _HINTS: Final = {
 # PgBouncer uses one SQLSTATE for all errors, so a rejected login is recognized by its message.
 _POOLER_DENIED_PATTERN: Final = re.compile("authentication failed|no such|unsupported startup")
 _SETTING_ERROR_PATTERN: Final = re.compile("(configuration|startup|value for) parameter")
-# Connection attempts to the hosts in the URL are staggered over this many seconds.
+# If the URL lists several hosts, the client starts connecting to them one after another, without
+# waiting for earlier attempts to finish. All attempts start within this many seconds.
 _HOST_SPREAD_S: Final = 1.0
-# If a host has several IP addresses, the attempts to connect to them are staggered over this many
+# If a host has several IP addresses, all attempts to connect to them start within this many
 # seconds.
 _ADDRESS_SPREAD_S: Final = 0.5
 _FIND_SCHEMA: Final = (
@@ -141,7 +142,7 @@ class PostgresDatabase:
             errors = group.exceptions
         else:
             return connection
-        # A host name often has an address that nothing listens on, such as ::1 for localhost.
+        # A host name can resolve to several addresses, and the server may not listen on them all.
         # Prefer the errors from addresses that responded, so that "connection refused" does not
         # hide a more useful error such as a wrong password.
         raise _combine_errors(
@@ -175,9 +176,10 @@ class PostgresDatabase:
     async def has_dedicated_session(self, connection: Any) -> bool:
         """Return whether `connection` always reaches the same server process.
 
-        A connection pooler may send each transaction to a different process. Poolers report a fake
-        process ID at login, so return False if that ID differs from `pg_backend_pid()`. If the URL
-        says that the pooler is in session mode, skip the comparison and return True.
+        A connection pooler may send each transaction to a different process. A pooler reports a
+        fake process ID at login, so this method detects one by comparing that ID with
+        `pg_backend_pid()`. A pooler in session mode keeps the same process, so the result is always
+        True if the URL has `pooler=session`.
         """
         pid = connection.get_server_pid()
         return self._url.is_session_pooler or pid == await connection.fetchval(
@@ -238,7 +240,7 @@ def _combine_errors(errors: Sequence[Exception]) -> Exception:
 
 
 async def _resolve_host(host: str) -> Sequence[str | None]:
-    """Return the IP addresses of `host`, or `[None]` if asyncpg should resolve it instead."""
+    """Return the IP addresses of `host`, or `[None]` for a host such as a Unix socket path."""
     name = unquote(host.partition(":")[0])
     # Skip the DNS lookup for a Unix socket path, an IPv6 address, or an empty name (for which
     # asyncpg uses PGHOST).

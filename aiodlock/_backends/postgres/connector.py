@@ -71,7 +71,7 @@ def _ignore_late_tls_reply(protocol: Any) -> Any:
 
 
 class AsyncpgLoopProxy:
-    """A proxy for the running event loop that works around limitations of asyncpg."""
+    """An event loop wrapper that is passed to asyncpg to work around asyncpg's limitations."""
 
     def __init__(self, ip: str | None) -> None:
         self._loop = asyncio.get_running_loop()

@@ -11,8 +11,8 @@ from .connection import PostgresDatabase
 
 _LONG_TRANSACTION_S: Final = 60
 _FENCE_TABLES: Final = ("aiodlock_fence", "aiodlock_fence_once")  # `SqlFence`'s default tables.
-# Matches the database roles that untrusted users may have. PUBLIC stands for every role. Supabase,
-# Neon and PostgREST use the other names in the pattern for HTTP requests from the internet.
+# Matches the database roles that untrusted users may have. PUBLIC stands for every role. The other
+# names are the roles under which Supabase, Neon and PostgREST run queries from their HTTP APIs.
 _UNTRUSTED_ROLE_PATTERN: Final = re.compile(r"\b(PUBLIC|anon|anonymous|web_anon|authenticated)\b")
 _FACTS_QUERY: Final = """
 SELECT current_setting('server_version') AS version,

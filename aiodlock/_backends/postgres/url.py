@@ -1,8 +1,8 @@
 """Translate the PostgreSQL URLs of libpq, ORMs and hosting providers into options for asyncpg.
 
-asyncpg sends unknown query parameters to the server as settings. If `sslmode` were misspelled,
-asyncpg could log in without TLS before the server rejected the setting. To prevent that, this
-module passes only recognized parameters to asyncpg.
+asyncpg sends unknown query parameters to the server as settings, and the server checks them only
+after the login. If `sslmode` were misspelled, asyncpg could therefore log in without TLS before the
+mistake was detected. To prevent that, this module passes only recognized parameters to asyncpg.
 """
 
 from __future__ import annotations
@@ -162,9 +162,10 @@ def _parse_options(url: ParsedUrl) -> dict[str, str]:
 def _configure_tls(
     url: ParsedUrl, options: dict[str, str], *, requires_channel_binding: bool
 ) -> TlsContext | None:
-    """Set `options["sslmode"]` to a mode that requires TLS if the URL has other TLS options.
+    """Choose the TLS mode for the connection, and store it in `options["sslmode"]`.
 
-    Without such a mode, asyncpg would ignore the other TLS options.
+    If the URL has TLS options such as `sslcert` but no `sslmode`, choose a mode that requires TLS.
+    Without such a mode, asyncpg would ignore those options.
 
     Returns:
         A TLS context if the server must be verified against the system's certificate authorities.

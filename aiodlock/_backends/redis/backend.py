@@ -65,8 +65,8 @@ _log = logging.getLogger("aiodlock")
 # other clients, and extending 100 leases takes about 0.5 ms.
 _MAX_EXTEND_BATCH: Final = 100
 # A waiter that gives up sends a release request to leave the server's queue. If that request fails,
-# the server may still grant it the lock, and the client must then retry the release. The client
-# remembers up to this many failed releases, and forgets the oldest first.
+# the waiter may stay in the queue and be granted the lock. The client remembers such waiters so
+# that it can then release the lock. Above this limit, it forgets the oldest ones.
 _MAX_UNCONFIRMED_RELEASES: Final = 1000
 
 
@@ -236,8 +236,9 @@ class RedisBackend(
                 on_lost=self._wake_all_waiters,
             )
         # The client subscribes to a limited number of channels on each node. Once the limit is
-        # reached, adding a channel means evicting another. To keep waiters from evicting each
-        # other's channels on every poll, a waiter may evict one only the first time it subscribes.
+        # reached, adding a channel means evicting another. Waiters try to subscribe on every poll,
+        # so they could keep evicting each other's channels. To prevent that, only a waiter's first
+        # attempt may evict a channel.
         self._shard_subscribers[node].add(
             build_shard_channel(self._prefix, self._client_id, key),
             evict=token not in self._subscribed_tokens,
@@ -289,17 +290,17 @@ class RedisBackend(
                 False, NOT_A_LOCK, self._context.get_or_create_state(acquisition).release_count > 1
             )
         except TransientError:
-            # The release failed, so the caller may still be in the server's queue. Record the
-            # failure, so that the release is retried if the server grants the caller the lock.
-            # Skip this if no acquire request was sent, because there is nothing to release. Also
-            # skip it if a cooldown was requested, because the retry would release without one.
+            # A release also removes a waiter from the queue. This release failed, so the server may
+            # still grant the lock to a waiter that has given up. Record the failure, so that the
+            # client can retry the release if that happens. Skip this step if no acquire request was
+            # sent, or if the caller asked for a cooldown, which the retry would not apply.
             if cooldown_until is None and acquisition.was_sent:
                 self._remember_failed_release(acquisition)
             raise
         self._unconfirmed_releases.pop(acquisition.token, None)
-        # A `hand_over` request that got no reply may still have replaced the lease with a hand-over
-        # ticket, so release the ticket too. Release it only after the lease, because a delayed
-        # `hand_over` request can create the ticket for as long as the lease exists.
+        # If a `hand_over` request got no reply, the server may have reserved the lock for the
+        # hand-over ticket, so release that reservation too. The lease must be released first.
+        # Otherwise, the request could arrive between the two releases and reserve the lock.
         if acquisition.handed_over is not None:
             await self.release(
                 acquisition.handed_over, timeout=timeout, cooldown_until=cooldown_until, retry=retry
@@ -351,8 +352,9 @@ class RedisBackend(
     ) -> NotOwned | None:
         state = self._context.get_or_create_state(lease.acquisition)
         # This request ends the lease, just as a release does. If its reply is lost, a later
-        # `release()` may find the lease gone and wrongly report it as lost. To prevent that,
-        # count this request as a release attempt until its reply arrives.
+        # `release()` may find the lease gone and wrongly report it as lost. To prevent that, count
+        # this request as a release attempt until its reply arrives. `release()` does not report a
+        # missing lease as lost if there was an earlier attempt.
         state.release_count += 1
         try:
             is_owned, current_value = await self._executor.execute(call, timeout, retry=True)
@@ -402,9 +404,9 @@ class RedisBackend(
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
         """Run the diagnostic checks, which take at most 15 s plus one request timeout.
 
-        If the URL sets a connect timeout, the checks get extra time to connect. When time runs out,
-        this method returns the results collected so far. It ignores the `timeout` argument, because
-        raising a timeout error would discard those results.
+        This time limit is extended if the URL sets a connect timeout. If the checks reach the
+        limit, this method returns the results collected so far. The `timeout` argument is ignored,
+        because raising a timeout error would discard those results.
         """
         from .diagnostics.runner import diagnose
 
@@ -423,15 +425,16 @@ class RedisBackend(
     def _remember_failed_release(self, acquisition: Acquisition[AcquisitionState]) -> None:
         """Remember an acquisition whose release request failed.
 
-        The acquisition may still be in the server's queue. If the server later grants it the lock,
-        the client retries the release.
+        A waiter that gives up sends a release request to leave the server's queue. If that request
+        fails, the server may still grant it the lock later. The client then retries the release.
         """
         self._unconfirmed_releases[acquisition.token] = acquisition
         if len(self._unconfirmed_releases) > _MAX_UNCONFIRMED_RELEASES:
             del self._unconfirmed_releases[next(iter(self._unconfirmed_releases))]
 
-    # The connection calls the methods below as soon as it reads a reply or a Pub/Sub message. As a
-    # result, a reply wakes the next waiter even if the task that sent the request was cancelled.
+    # The connection calls the methods below as soon as it reads a reply or a Pub/Sub message. This
+    # way, the next waiter is woken even if the task that released the lock is cancelled before the
+    # reply arrives.
 
     def _wake_holder_after_release(self, status: int, current_value: str) -> None:
         if status == 0:
@@ -440,10 +443,10 @@ class RedisBackend(
             self._wake_waiter(tokens.parse_owner_token(current_value))
 
     def _wake_holder_if_waiting(self, current_value: str | None) -> None:
-        """Wake one of this client's waiters if a reply shows that it has been granted the lock.
+        """If the server has passed the lock to one of this client's waiters, wake that waiter.
 
-        Unlike `_wake_waiter`, this method does not add the waiter to `_notified_tokens`. Doing so
-        would prevent `acquire` from noticing that the waiter's Pub/Sub notification never arrived.
+        Unlike `_wake_waiter`, this method does not record the waiter as notified. If the waiter's
+        Pub/Sub notification never arrives, `acquire` can then detect that it is missing.
         """
         if waiter := self._waiters.get(tokens.parse_owner_token(current_value or "")):
             waiter.wake()
@@ -454,8 +457,9 @@ class RedisBackend(
         The waiter must poll to confirm that it was granted the lock, because any Redis client can
         publish a fake notification.
 
-        The waiter may already have given up and sent a release request to leave the queue. If that
-        request failed, the server may still have granted it the lock, so retry the release.
+        A waiter that gives up sends a release request to leave the queue. If that request fails,
+        the waiter may stay in the queue and be granted a lock that it no longer wants. For such a
+        waiter, this method retries the release instead.
         """
         if waiter := self._waiters.get(token):
             self._notified_tokens.add(token)
@@ -474,8 +478,8 @@ class RedisBackend(
     def _on_connection_lost(self) -> None:
         """Renew the Pub/Sub subscription, and wake all waiters so that they poll again.
 
-        The lost connection may be replaced by one to a different server, for example after a
-        failover. The existing subscription would not receive that server's notifications. Redis
+        After losing a connection, the client may reconnect to a different server, for example after
+        a failover. The existing subscription would not receive that server's notifications. Redis
         Cluster needs no new subscription, because its nodes forward Pub/Sub messages to each other.
         """
         if self._subscriber.is_current and self._router.has_one_primary:

@@ -106,8 +106,8 @@ class ExtendBatcher:
         except (LockError, TransientError) as failure:
             error = failure
         results: dict[int, tuple[int, Any] | LockError | TransientError] = {**call.results}
-        # An error on one key can fail the whole batch. So that the other leases are still extended,
-        # send a separate call for each lease that has no result yet.
+        # An error on one key can fail the whole batch. Send a separate call for each lease that has
+        # no result yet, so that the error does not affect the other leases.
         cause = None if error is None else error.__cause__
         if len(leases) > 1 and (error is None or isinstance(cause, ResponseError)):
             if isinstance(cause, ClusterCrossSlotError):

@@ -52,8 +52,8 @@ SHARED_DISCARD: Final = LuaScript("shared_discard")
 # must then repeat the call.
 CLEANUP_INCOMPLETE: Final = -2
 
-# An acquire or release request contains the number of keys, followed by four keys and four script
-# arguments. A request for a shared lock has one more key.
+# The number of EVALSHA arguments after the script's hash in an acquire or release request: the key
+# count, four keys and four script arguments. A request for a shared lock has one more key.
 _BASE_ARG_COUNT: Final = 1 + 4 + 4
 _REFUSAL_TYPES: Final = (int, bytes, int, int, int)
 _PACKED_FLAGS: Final = {False: pack_bulk("0"), True: pack_bulk("1")}
@@ -67,7 +67,7 @@ class AcquisitionState:
         packed_args: The lock's keys and the owner token, in RESP encoding. Acquire and release
             requests start with these arguments.
         pending_connection_ids: The IDs of the connections that have an unanswered acquire request.
-            If a release is sent on another connection, it can overtake such a request.
+            A release sent on another connection can reach the server before that request does.
         release_count: The number of release requests sent so far.
         lease: The granted lease and its current deadline, until the lease ends. Set only with the
             `failover_grace` option.
@@ -93,9 +93,10 @@ class ClientContext:
         is_sharded: Whether the scripts should prefer sharded Pub/Sub for notifications.
         on_holder_seen: Called with the value of the lock key when an attempt to acquire the lock is
             refused.
-        on_release: Called with `(status, holder)` when the reply to a release reports who holds the
-            lock. `holder` is the value of the lock key, or the holder's owner token. `status` is
-            nonzero if this release granted the lock to `holder`, or 0 if `holder` already had it.
+        on_release: Called with `(status, holder)` when the server's reply to a release request
+            names the lock's current holder. `holder` is either the value of the lock key or an
+            owner token. `status` is nonzero if the request passed the lock on to that holder, and 0
+            if that holder already had the lock.
     """
 
     def __init__(
@@ -242,9 +243,9 @@ class ReleaseCall(ScriptCall):
         return SimpleScriptCall(DISCARD, self.name, [self.key], self.acquisition.token)
 
     def is_hedged_reply_final(self, reply: Any) -> bool:
-        # `reply` answers a second copy of the release request (the hedged request). Status 1 means
-        # that the copy released the lock. With any other status, the original request may have
-        # released the lock first, so wait for the reply to the original.
+        # The release request was sent twice, and `reply` is the reply to the second request. Status
+        # 1 means that the second request released the lock. With any other status, the first
+        # request may already have released the lock, so wait for its reply.
         return bool(reply[0] == 1)
 
     def on_sent(self, connection_id: int) -> None:
@@ -531,7 +532,7 @@ ACQUIRE_CALLS: Final[dict[type[Acquisition], Callable[..., AcquireCall]]] = {
 
 
 def build_hand_over_call(lease: LeaseRef[AcquisitionState], ticket: str, ttl_ms: int) -> ScriptCall:
-    """Build the call that replaces a lease with a ticket, which another process can adopt."""
+    """Build the call that reserves a held lock for the process that presents `ticket`."""
     name, keys = lease.acquisition.name, lease.acquisition.get_backend_state().keys
     return SimpleScriptCall(HAND_OVER, name, [keys.lock], lease.value, ticket, str(ttl_ms))
 

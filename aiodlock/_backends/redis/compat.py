@@ -12,7 +12,7 @@ from redis.credentials import CredentialProvider
 
 _CLIENT_PARAMETERS: Final = inspect.signature(Redis).parameters
 
-# redis-py's default for `socket_connect_timeout`, which is None before redis-py 8.
+# redis-py's default for `socket_connect_timeout`. Before redis-py 8, the default is None.
 REDIS_PY_CONNECT_TIMEOUT_S: Final = _CLIENT_PARAMETERS["socket_connect_timeout"].default
 
 # These client options stop redis-py from sending CLIENT SETINFO, which saves a request on each new

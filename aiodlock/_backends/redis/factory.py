@@ -54,7 +54,8 @@ class RedisFactory(BackendFactory):
         url: The URL that the client was created from.
 
     Raises:
-        TypeError, ValueError: The client cannot be used for locks.
+        TypeError: `redis` is not an asyncio `Redis` or `RedisCluster` client.
+        ValueError: The client's pool allows fewer than 2 connections.
     """
 
     unsupported: Mapping[Feature, str] = {Feature.GUARD: GUARD_UNSUPPORTED_REASON}
@@ -73,8 +74,8 @@ class RedisFactory(BackendFactory):
         self._is_inherited = False
         self._closes_supplied_client = False
         timeout = self.redis.get_connection_kwargs().get("socket_connect_timeout")
-        # If the user did not set a connect timeout, redis-py reports its own default. A timeout
-        # that equals this default therefore counts as "not set", unless it came from the URL.
+        # redis-py fills in a default connect timeout, so we cannot tell whether the user chose that
+        # value. Treat the default value as "not set", unless the URL specifies it.
         is_in_url = url is not None and self.connect_timeout_option in url.options
         self.connect_timeout = (
             timeout if is_in_url or timeout != REDIS_PY_CONNECT_TIMEOUT_S else None
@@ -186,7 +187,8 @@ class RedisFactory(BackendFactory):
         if self._client_factory is not None:
             redis, self.redis = self.redis, self._client_factory()
             await close_client(redis)
-        # After a fork, the supplied client's connections still belong to the parent process.
+        # A forked process must not close a client that the user supplied before the fork, because
+        # that client's connections belong to the parent process.
         elif self._closes_supplied_client and not self._is_inherited:
             await close_client(self.redis)
 
@@ -277,7 +279,7 @@ class _CredentialProvider(CredentialProvider):
 
 
 def from_url(url: str) -> RedisFactory:
-    """Return a factory that creates its own redis-py client from `url`, and later closes it."""
+    """Create a redis-py client from `url`, and return a factory that owns the client."""
     if url.startswith("memory://"):
         client_factory = functools.partial(_create_memory_client, url.removeprefix("memory://"))
         return RedisFactory(client_factory(), client_factory=client_factory)
@@ -333,7 +335,7 @@ def _create_memory_client(server_name: str) -> Redis:
 
 
 def validate_client(redis: object) -> Redis | RedisCluster:
-    """Return `redis` if it can be used for locks, and otherwise raise an error."""
+    """Check that `redis` is an asyncio client that allows at least 2 connections, and return it."""
     if isinstance(redis, BlockingRedis | BlockingRedisCluster):
         raise TypeError(
             "LockClient requires a redis.asyncio.Redis or RedisCluster; got the blocking "
@@ -371,9 +373,10 @@ def make_router_factory(
 ) -> Callable[[Callable[[], None]], ConnectionRouter]:
     """Return a function that creates the connection router.
 
-    The function takes a callback, which the router calls when a connection is lost. If
-    `needs_majority` is true and the client uses Sentinel, the router uses a primary only while a
-    majority of the Sentinels agrees on it.
+    The returned function takes a callback, which the router calls when a connection is lost.
+
+    If `needs_majority` is true and `redis` is a Sentinel client, the router uses a server only
+    while a majority of the Sentinels agree that it is the primary.
     """
     timeouts: dict[str, Any] = {
         "request_timeout": request_timeout,

@@ -129,9 +129,9 @@ class _RestoreCall(SimpleScriptCall):
         self._release_count = state.release_count
 
     def encode_args(self, connection_id: int) -> tuple[int, bytes]:
-        # The lease may have been released since this call was created, for example while the call
-        # was waiting for a connection or to be resent after a NOSCRIPT error. In that case, set the
-        # request's deadline (the last argument) to 0, so that the server rejects the request.
+        # The holder may have released the lease while this call was waiting to be sent. A released
+        # lease must not be restored, so set the request's deadline (the last argument) to 0. The
+        # server then rejects the request as too late.
         if self._state.release_count != self._release_count:
             self._args = (*self._args[:-1], "0")
         return super().encode_args(connection_id)
@@ -183,11 +183,10 @@ class GraceBackend(RedisBackend):
         waiter_ttl_ms: int,
         timeout: float,
     ) -> Granted | Refused:
-        # When a lock is released, the server reserves the lock and a fencing token for the next
-        # waiter. The reservation lasts as long as that waiter's queue entry. After a failover, the
-        # new primary may have an old reservation, whose token is lower than tokens already issued.
-        # Limit the TTL of queue entries, so that such a reservation expires during the grace
-        # period, while no one can acquire the lock.
+        # When a lock is released, the server reserves it for the next waiter for up to
+        # `waiter_ttl_ms`. The reservation includes a fencing token. After a failover, the new
+        # primary may still have an old reservation, which would give its waiter an outdated token.
+        # Cap `waiter_ttl_ms` so that old reservations expire before the grace period ends.
         waiter_ttl_ms = min(waiter_ttl_ms, self._grace_ms)
         try:
             result = await super().acquire(
@@ -195,8 +194,8 @@ class GraceBackend(RedisBackend):
             )
         except TransientError as error:
             if isinstance(error.__cause__, ClusterCrossSlotError):
-                # Redis Cluster rejected the script without running it, so there is nothing to
-                # release. A release request would be rejected too.
+                # `failover_grace` does not work on Redis Cluster. The script was rejected without
+                # running, so there is no lock to release.
                 acquisition.needs_release = False
             result = self._convert_to_refusal(error, acquisition.name)
         if not self._has_compared_settings:
@@ -284,9 +283,9 @@ class GraceBackend(RedisBackend):
                 return not_owned
         except (LockError, TransientError) as error:
             return error
-        # The restored lease still has its old deadline. Extending it is unsafe while any client may
-        # still be using the previous primary. Use a normal extend request, which the server rejects
-        # until all clients have had time to switch (see `grace_before_extend.lua`).
+        # Restoring a lease does not change its deadline, so extend it now. Just after a Sentinel
+        # failover, the server rejects this request until all clients have had time to switch to the
+        # new primary (see `grace_before_extend.lua`).
         (result,) = await super().extend([lease], ttl_ms=ttl_ms, timeout=deadline - clock.now())
         return result
 
@@ -388,10 +387,10 @@ class GraceBackend(RedisBackend):
         if not status.may_restore or not is_wanted() or lease.deadline <= clock.now():
             return False
         if acquisition.is_copy:
-            # This is the `max_stall` thread, which extends the lease while the event loop is
-            # blocked. A restore request from this thread could arrive after the event loop has
-            # released the lease, and would then recreate the lock. The event loop would not know
-            # about the request and could not stop it, so do not send one.
+            # We are in the `max_stall` thread, which extends the lease while the event loop is
+            # blocked. The event loop could resume and release the lease at any moment. If a restore
+            # request from this thread reached the server after that release, it would recreate the
+            # lock. This thread therefore never restores a lease.
             raise TransientError(
                 "the server lost the lease in a failover or restart, and the lease cannot be "
                 "restored while the event loop is blocked"
@@ -423,8 +422,11 @@ class GraceBackend(RedisBackend):
 
         `expires_at` and `deadline` are times on the local clock. The server must reject the request
         if it arrives after `deadline`, so this method converts `deadline` to the server's clock,
-        using the server time in `status`. That time is slightly out of date, so the converted
-        deadline can be too early but never too late.
+        by adding the time remaining to the server time in `status`. The server's clock has advanced
+        since `status` was read, so the converted deadline can be too early but never too late.
+
+        Returns:
+            Whether the value was written.
         """
         now = clock.now()
         timeout = min(deadline - now, _MAX_RESTORE_DELAY_S)

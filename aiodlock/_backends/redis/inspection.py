@@ -45,8 +45,8 @@ INSPECT_GRACE: Final = LuaScript("grace_inspect", min_reply_length=2)
 _SCAN_COUNT: Final = 1000
 # The number of items that come before the list of holders in the reply from `inspect.lua`.
 _HEADER_LENGTH: Final = 7
-# Redis may evict the key that stores the waiters' expiry times while the waiters are still running.
-# A waiter whose expiry time is missing is therefore reported as alive, with this TTL.
+# The TTL to report for a waiter that has no stored expiry time. Such a waiter may still be alive,
+# because Redis can evict the key that stores the expiry times.
 _DEFAULT_WAITER_TTL_S: Final = 6.0
 
 
@@ -132,7 +132,7 @@ def _merge_holder_records(
 ) -> HolderRecord:
     """Merge the records that different nodes have for the same holder.
 
-    The merged TTL is how long a majority of the nodes will still have the lease.
+    The TTL in the result is the time left until the lease is no longer on a majority of the nodes.
     """
     # The nodes can disagree about the fencing token. If a node loses a lease and the client
     # restores it, that node has the wrong token until the client corrects it. Use the most common
@@ -220,7 +220,7 @@ def build_scan_pattern(prefix: str, pattern: str) -> str:
 
 @dataclass(slots=True)
 class _NameScan:
-    """Collects matching lock names from several nodes, until it has more than `limit` names."""
+    """Scans nodes for matching lock names, and stops once it has found more than `limit`."""
 
     prefix: str
     pattern: str

@@ -13,9 +13,8 @@ from ..._core.validation import validate_name
 _ESCAPES: Final = str.maketrans({"{": "%7B", "}": "%7D", "%": "%25"})
 
 _SLOT_COUNT: Final = 16384
-# `_compute_hash_tag` uses these constants to build a hash tag for any cluster slot. It starts from
-# a tag that hashes to slot 0. XORing a tag with `_TAG_MASKS[n]` flips bit `n` of the tag's slot
-# number and leaves the other 13 bits unchanged.
+# `_compute_hash_tag` uses these constants to build a hash tag for any cluster slot, and its
+# docstring explains how. `_TAG_MASKS[n]` is the mask for bit `n` of the 14-bit slot number.
 #
 # Do not change these values. They determine the keys of the fencing counters, which must be the
 # same in every client.

@@ -95,7 +95,7 @@ class RedisUrl:
         return redis
 
     def create_node_client(self) -> Redis:
-        """Return a new client for the only server in a standalone or Unix socket URL."""
+        """Return a new client for this URL, which must refer to a single server."""
         return _create_client(self.options, *self.endpoints)
 
     def for_node(self, endpoint: Endpoint) -> RedisUrl:

@@ -51,14 +51,15 @@ _T = TypeVar("_T")
 
 _CLEANUP_INTERVAL_S: Final = 2.0
 _IDLE_TIMEOUT_S: Final = 10.0
-# Operations that have no TTL, such as inspecting a lock, can use any open session. If no session is
-# open, they open the session that a lock with this TTL would use.
+# A session's timeout is derived from a lock's TTL. Some operations, such as inspecting a lock, have
+# no TTL and can use any session. If no session is open, they open one based on this default TTL.
 _DEFAULT_TTL_MS: Final = 30_000
 
 
 class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
-    # No separate subscription is needed, because watch events arrive on the same connection as
-    # replies. If that connection is lost, every waiter that set a watch is woken.
+    # Always true, because ZooKeeper needs no subscription: it sends notifications (watch events) on
+    # the same connection as replies. If that connection is lost, the client wakes every waiter that
+    # was expecting a notification.
     is_subscribed = True
     max_extend_batch = 100
     # Joining a long queue is expensive, because the new waiter reads the names of all znodes in it.
@@ -286,8 +287,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             return await wait_for_reply(request, timeout)
         except protocol.RequestDeniedError as error:
             message = f"ZooKeeper rejected the request for {name!r}: {error}"
-        # ZooKeeper does not check passwords at login, so a denied request is the first sign that
-        # the password has changed. Fetch the credentials again, and allow a retry if they are new.
+        # ZooKeeper accepts any password at login, but denies later requests if it was wrong. The
+        # client's password may therefore be out of date. Fetch the credentials again, and allow a
+        # retry if they have changed.
         if self._url.credentials is not None:
             refresh = self._requests.start(self._refresh_logins())
             if await wait_for_reply(refresh, deadline - clock.now()):
@@ -295,7 +297,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         raise NotAllowedError(message, name=name)
 
     async def _refresh_logins(self) -> bool:
-        """Log in again on each session, and return whether the credentials have changed."""
+        """Fetch the credentials again. If they have changed, log in with them and return True."""
         try:
             sessions = tuple(self._iter_live_sessions())
             return any([await session.refresh_login() for session in sessions])
@@ -406,9 +408,8 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         for key, queue in tuple(self._queues.items()):
             if not queue.contenders and queue.listed_at < listed_before:
                 del self._queues[key]
-                # Delete the lock's parent znode if it is empty. The server would eventually delete
-                # it, but removes at most 10,000 empty container znodes per minute, so they could
-                # pile up.
+                # Delete the lock's parent znode if it is empty. ZooKeeper deletes empty container
+                # znodes itself, but only up to 10,000 per minute, so they could pile up.
                 if not queue.is_persistent and (queue.container_exists or not queue.znodes):
                     queue.session.send_if_connected(protocol.pack_delete(queue.path))
 

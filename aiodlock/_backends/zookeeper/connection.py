@@ -4,11 +4,11 @@ If the ZooKeeper leader hears nothing from a session for the session timeout, it
 and deletes its znodes. The client sends pings from the event loop. If the event loop is blocked,
 the session therefore expires and its locks are freed, just as a lease would expire.
 
-A ping keeps the session alive only if the leader learns of it. A follower answers pings itself,
-even when it is cut off from the leader, so a reply does not prove that the leader knows of the
-ping. The follower reports pings to the leader every half tick (a tick is the server's `tickTime`).
-To confirm that a ping was reported, the client waits at least half a tick and then sends a write,
-which can succeed only if the follower can reach the leader.
+A ping keeps the session alive only if the leader learns of it. The client may be connected to a
+follower, which answers pings itself and reports them to the leader every `tickTime` / 2. A follower
+that is cut off from the leader still answers, so a reply does not prove that the ping was reported.
+To confirm that it was, the client waits at least `tickTime` / 2 and then sends a write. The write
+can succeed only if the follower can reach the leader.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ from .protocol import RequestDeniedError, ZooKeeperConnection
 # - 1/4 of the timeout covers the delay before a ping reaches the ZooKeeper leader. That delay is at
 #   most half of the server's `tickTime`, and a session timeout is at least twice `tickTime`.
 _PING_LAG_RATIO, _LEASE_RATIO = 1 / 4, 2 / 3
-# If the client requests too long a session timeout, the server grants `maxSessionTimeout` instead.
-# This maximum is assumed to be at least 4 times `tickTime` (the default is 20 times), so a ping
-# reaches the leader within 1/8 of the timeout. The safety margin can then be smaller, and a lease's
-# TTL may be up to 3/4 of the timeout.
+# These ratios apply when the server has capped the session timeout at its `maxSessionTimeout`. That
+# setting is 20 times `tickTime` by default, and aiodlock assumes that it is at least 4 times
+# `tickTime`. A ping reaches the leader within half of `tickTime`, which is then at most 1/8 of the
+# timeout. The safety margin can therefore shrink to 1/4, leaving 3/4 of the timeout for the TTL.
 _CAPPED_PING_LAG_RATIO, _CAPPED_LEASE_RATIO = 1 / 8, 3 / 4
 _PINGS_PER_TIMEOUT: Final = 16
 _MAX_TIMEOUT_MS: Final = 0x7FFFFFFF
@@ -103,9 +103,9 @@ class ZooKeeperSession:
     def compute_deadline(self, ttl_ms: int) -> float:
         """Return the deadline of a lease, assuming that a write sent now succeeds.
 
-        The deadline is normally `ttl_ms` from now. However, a lease cannot outlast its session. If
-        a blocked event loop kept the client from sending pings, the session may expire before the
-        TTL does, so the deadline is earlier.
+        The deadline is normally `ttl_ms` from now. If the ZooKeeper session could expire before
+        then, return the session's deadline instead, because a lease ends with its session. This can
+        happen after a blocked event loop has kept the client from sending pings.
         """
         now = clock.now()
         ratio = _CAPPED_PING_LAG_RATIO if self.is_timeout_capped else _PING_LAG_RATIO
@@ -234,8 +234,8 @@ class ZooKeeperSession:
         if attempt == 1 and failure_count < len(self.servers) - 1:
             return self._read_timeout_s / 2
         # The session expires if reconnecting takes too long. Limit each attempt to a fifth of the
-        # session timeout, so that there is time to try other servers. If the request timeout is
-        # longer than this limit, use the request timeout instead.
+        # session timeout, so that there is time to try other servers. However, always allow an
+        # attempt at least as much time as an ordinary request.
         max_s = min(DEFAULT_CONNECT_TIMEOUT_S, self.timeout_ms / 5000 or math.inf)
         if len(self.servers) > 1:
             max_s = clock.compute_backoff(attempt, initial_s=self._request_timeout, max_s=max_s)
@@ -300,7 +300,7 @@ class ZooKeeperSession:
         )
         self.timeout_ms = min(timeout_ms, self.timeout_ms or timeout_ms)
         # A successful handshake proves that the ZooKeeper leader has heard from this session since
-        # `sent_at`. Earlier pings could only confirm an earlier time, so discard them.
+        # `sent_at`. The pings sent before the handshake are no longer needed as proof.
         self._confirmed_at = sent_at
         self._pings.clear()
 

@@ -7,9 +7,8 @@ the znode, and retries until the server confirms the deletion.
 
 If a create or delete request gets no response, the contender does not know whether its znode
 exists. It sets `is_in_doubt`, and its next operation searches the queue for the znode. However, the
-request can still take effect after that search. For example, a server can freeze, resume, and
-process the old request only after the client has reconnected to it. Two rules make a late request
-safe:
+request can still take effect after that search. For example, a server that was frozen may process
+the old request after the client has reconnected and searched. Two rules make a late request safe:
 
 - Once a delete request has been sent for a znode, that znode is never used to acquire the lock.
 - Every create request uses a different name. If a delayed request creates a znode, the backend can
@@ -44,7 +43,7 @@ class ZooKeeperContender:
     """
 
     queue: LockQueue | None = None
-    """The lock's queue, or None if this contender is known to have no znode."""
+    """The queue that this contender has joined. None before it joins and after it leaves."""
     is_in_doubt = False
     is_abandoned = False
     _znode: LockZnode | None = None
@@ -124,7 +123,8 @@ class ZooKeeperContender:
         deadline = queue.session.compute_deadline(ttl_ms)
         if await connection.request(_pack_touch(queue, znode.name)) is None:
             return NotOwned(await _fetch_holder(queue, connection))
-        # If the lease expired during the request, the client has started to delete the znode.
+        # The lease may have expired during the request. In that case, the client is already
+        # deleting the znode, so the extension fails even though the request succeeded.
         if self._znode is None:
             return NotOwned(None)
         if not self.is_abandoned:
@@ -269,8 +269,9 @@ class ZooKeeperContender:
         self._predecessor = queue.znodes[index - 1]
         path = queue.build_znode_path(self._predecessor)
         connection.watches[path] = functools.partial(self._on_watch_event, queue, self._predecessor)
-        # The predecessor never has children, so a child watch on it fires only when it is deleted.
-        # A data watch would also fire whenever another client wrote to the predecessor.
+        # Use a child watch to find out when the predecessor is deleted. The predecessor never has
+        # children, so nothing else triggers this watch. A data watch would also fire whenever
+        # another client wrote to the predecessor.
         if await connection.request(protocol.pack_get_children(path, watch=True)):
             return refused
         connection.watches.pop(path, None)
@@ -321,10 +322,10 @@ class ZooKeeperContender:
     async def _find_znode_after_lost_reply(
         self, queue: LockQueue, connection: ZooKeeperConnection
     ) -> None:
-        # An earlier write got no reply, and the server may not have applied it yet. Reading the
-        # queue now could miss that write, so first send a dummy write to a znode that does not
-        # exist. ZooKeeper processes writes in order and answers the read only after the dummy
-        # write, so the read sees the effect of the earlier write.
+        # An earlier write got no reply and may still be in progress, so a read of the queue could
+        # miss it. To wait for that write, send a dummy write (to a nonexistent znode) before the
+        # read. ZooKeeper finishes the earlier write before the dummy write, and finishes the dummy
+        # write before it answers the read.
         connection.request(_pack_touch(queue, self.znode_prefix))
         await queue.refresh(connection)
         self._znode = next(filter(self._is_own_znode, queue.znodes), None)

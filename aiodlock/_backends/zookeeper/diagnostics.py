@@ -18,7 +18,7 @@ async def diagnose(session: ZooKeeperSession, config: ReplyReader | None) -> lis
     """Check the ensemble, and return `(finding ID, text)` pairs.
 
     Args:
-        session: A connected session, whose timeout was chosen for the TTL passed to `doctor`.
+        session: A connected session. Its timeout is included in the findings.
         config: The contents of /zookeeper/config, or None if access was denied.
     """
     findings = [("server", f"ZooKeeper; session timeout {session.timeout_ms / 1000:g} s")]

@@ -55,7 +55,8 @@ _DENIED_MESSAGES: Final = {
 # wrong kind of server, such as an HTTP server. The client reads the first four bytes of a response
 # as the message length, and four bytes of text, such as "HTTP", give a length above this limit.
 _MAX_MESSAGE_BYTES: Final = 1 << 27
-# The read timeout is checked at least this often, in case `read_timeout_s` has been reduced.
+# `read_timeout_s` can be reduced while a reply is pending, so a timer set for the original deadline
+# could fire too late. Check for a timeout at least this often.
 _TIMEOUT_CHECK_INTERVAL_S: Final = 0.25
 
 
@@ -101,8 +102,9 @@ def pack_create(path: str, mode: int, *, is_private: bool) -> bytes:
 def pack_touch(path: str, *, is_private: bool) -> bytes:
     """Encode a write request that does not change the znode. The reply is the znode's metadata.
 
-    The client uses this request to confirm that its znode still exists. A read could return stale
-    data, whereas a write succeeds only if a majority of the servers commit it.
+    The client uses this request to confirm that its znode still exists. A read cannot confirm that,
+    because it is answered by a single server, which may not know that the znode was deleted. A
+    write succeeds only if a majority of the servers commit it.
     """
     # A client that uses the kazoo library may be waiting for the lock and watching this znode.
     # Writing the znode's data would trigger that watch, which restarts kazoo's acquire timeout.
@@ -211,9 +213,10 @@ class ZooKeeperConnection(asyncio.Protocol):
         return self._enqueue_with_xid(request, self._create_future_and_schedule_flush())
 
     def request_coalesced(self, request: bytes) -> ReplyFuture:
-        """Queue `request`, merging identical requests from the same event loop iteration.
+        """Queue `request`, unless an identical request is already waiting to be sent.
 
-        The merged request is sent after all other requests from that iteration.
+        Callers that make the same request in one event loop iteration share a single reply. The
+        request is sent after everything that `request()` queued in that iteration.
         """
         if request not in self._coalesced:
             self._coalesced[request] = self._create_future_and_schedule_flush()

@@ -34,8 +34,8 @@ _log = logging.getLogger("aiodlock")
 MAX_CLOCK_SKEW_S: Final = 300.0
 """How many seconds the clocks of a job's instances may differ without causing duplicate runs."""
 
-# A record is written by acquiring a lock and then releasing it with a cooldown. If the process dies
-# between those two requests, the lock expires after this TTL.
+# To record a completed run, the job acquires a lock and then releases it with a cooldown. If the
+# process dies between those two requests, the lock expires after this TTL.
 _WRITE_TTL_MS: Final = 30_000
 # A record's lock name is the job name plus "@tick1" or "@tick2", and must fit in 512 bytes.
 _MAX_JOB_NAME_BYTES: Final = 506
@@ -115,9 +115,9 @@ class TickRecords:
                 if response.is_grace_period
                 else f"another instance is writing {name!r}"
             )
-        # The release above is what stores the record, by putting the lock into a cooldown. If the
-        # release fails, so does the write. If a retried release finds no lock, however, assume that
-        # the first attempt succeeded and only its response was lost.
+        # The record is stored as a cooldown on the lock, and the release above starts that
+        # cooldown. So if the release found no lock, the record was not written. The exception is a
+        # release that was retried: assume that its first attempt succeeded but the reply was lost.
         if released is None or not (released.removed or released.was_retried):
             raise TransientError(
                 f"{name!r}, which stores the last run time, expired or was deleted during the write"

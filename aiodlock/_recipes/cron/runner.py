@@ -55,7 +55,7 @@ class CronRunner(JobRunner):
         schedule: The times at which to run `work`.
         records: The records on the server that show which scheduled run was completed last.
         grace: How many seconds after its scheduled time a run may still start, or None for the
-            default.
+            default of 300.
     """
 
     _runtime: ClientRuntime  # Set before each acquisition.
@@ -145,8 +145,8 @@ class CronRunner(JobRunner):
         lease.check()
         get_controller(lease).scheduled_at = self._schedule.to_datetime(tick)
         if tick != self._current_tick:
-            # This is a new scheduled run, so reset the retry backoff. If earlier failures still
-            # counted, the first retry could be delayed for longer than `grace` allows.
+            # This is a new scheduled run, so reset the retry backoff. A run is retried for at most
+            # `grace` seconds, and a long backoff left over from earlier runs could exceed that.
             self._current_tick, self._consecutive_failures = tick, 0
             self._retry_until = min(tick + self._grace, self._schedule.find_next(tick))
         try:
@@ -165,10 +165,10 @@ class CronRunner(JobRunner):
     async def _find_tick_to_run(self) -> int | None:
         """Return the scheduled time of the run that is due, or None. Log any missed runs."""
         recorded = await self._records.read(self._runtime.backend, time.time())
-        # `recorded` is the scheduled time of the last run recorded on the server. If another
-        # instance has completed a run after `_handled_until`, move `_handled_until` forward.
-        # On the first read, use `recorded` even if it is earlier than `_handled_until`, so that
-        # runs missed while the service was down are found and logged.
+        # The search for due runs starts after `_handled_until`. Advance it to the last run recorded
+        # on the server, so that this instance does not repeat another instance's run. On the first
+        # read, it may also move backward, so that the search finds and logs the runs that were
+        # missed while the service was down.
         if recorded > (self._handled_until if self._has_read_records else -math.inf):
             self._handled_until = recorded
         if not self._has_read_records and self._may_record_expire_too_soon(recorded):
@@ -183,10 +183,11 @@ class CronRunner(JobRunner):
     def _may_record_expire_too_soon(self, recorded: float) -> bool:
         """Return whether the record of the run at `recorded` must be written again.
 
-        An instance starts any run that was due within the last `grace` seconds, unless a record
-        shows that the run completed. A record is set to expire one day after the next run is due.
-        If the schedule then changes, for example from hourly to weekly, and `grace` is long, the
-        record can expire too soon. An instance that starts after that would repeat the run.
+        The record stops other instances from repeating the run, so it must last as long as the run
+        may still be started (up to `grace` seconds late). Its expiry is based on the schedule at
+        the time of writing, so a schedule change can make it expire too soon. For example, an
+        hourly job's record lasts about a day, which is too short if the job becomes weekly with a
+        `grace` of three days.
         """
         now = time.time()
         tick = self._schedule.find_due(now - self._grace, now, self._grace).to_run
@@ -210,9 +211,10 @@ class CronRunner(JobRunner):
         """Record the last successful run on the server, unless it has already been recorded.
 
         If the server is unreachable or denies access, keep retrying while holding the job's lock.
-        Releasing the lock first would let another instance repeat the run. That risk ends `grace`
-        seconds after the run's scheduled time, or when the next run is due, whichever comes first.
-        Retry until then, but for at least one TTL. After that, raise the error.
+        Releasing the lock first would let another instance repeat the run. A run can be repeated
+        until `grace` seconds after its scheduled time or until the next run is due, whichever comes
+        first. Give up and raise the error once that time has passed and the retries have lasted at
+        least one TTL.
         """
         give_up_at = clock.now() + max(lease.ttl, self._retry_until - time.time())
         while self._unrecorded_tick is not None:
@@ -254,9 +256,9 @@ class CronRunner(JobRunner):
     def _delay_next_run(self, controller: LeaseController, next_run_at: float) -> None:
         """Delay the retry of a failed run by putting the job's lock in a cooldown.
 
-        The cooldown ends at `next_run_at` (the time of the retry) or at the deadline for retrying
-        the run, whichever comes first. A cooldown that outlasted this deadline could block the next
-        scheduled run.
+        No instance can acquire the lock during the cooldown, which normally ends at `next_run_at`.
+        If that would be too late to retry the run, the cooldown ends at the retry deadline instead,
+        so that it cannot block the next scheduled run.
         """
         due_for_s = self._retry_until - time.time()
         super()._delay_next_run(controller, min(next_run_at, clock.now() + due_for_s))

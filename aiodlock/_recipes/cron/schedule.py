@@ -64,8 +64,8 @@ class CronSchedule:
     def find_next(self, after: float) -> int:
         """Return the first scheduled time that is later than `after`, as a POSIX timestamp."""
         # If the schedule has a seconds field, the next scheduled time may be in the same minute as
-        # `after`. The search below finds only minutes that begin after `start`, so start it one
-        # minute early.
+        # `after`. The search below would skip that minute because it has already begun, so start
+        # the search one minute before `after`.
         start = self.to_datetime(math.floor(after) - 60)
         minutes = (
             heapq.merge(*(self._match_local_times(start, fold) for fold in (0, 1)))
@@ -73,9 +73,8 @@ class CronSchedule:
             else (int(minute.timestamp()) for minute in CronSim(self._minute_expression, start))
         )
         ticks = (minute + second for minute in minutes for second in self._seconds)
-        # Skip results that are not later than `after`. They occur because the search starts a
-        # minute early. When daylight saving time ends and an hour repeats, the search can also
-        # return times up to an hour before `after`.
+        # The search starts a minute early, so its first results may be at or before `after`. When
+        # daylight saving time ends and an hour repeats, they may be up to an hour before `after`.
         return next(tick for tick in ticks if tick > after)
 
     def _match_local_times(self, start: datetime, fold: int) -> Iterator[int]:
@@ -87,8 +86,9 @@ class CronSchedule:
         library. Given an aware datetime, cronsim misses some matches in time zones whose clocks
         change by 30 minutes or in the middle of an hour.
         """
-        # If daylight saving time is about to end, local times just before `start` will occur a
-        # second time. Start the search early enough to include them.
+        # When clocks go back at the end of daylight saving time, some local times occur twice. If
+        # `start` is the first 01:30, for example, the second 01:15 is still in the future. Begin
+        # the search early enough to include such times.
         repeated = timedelta(seconds=start.replace(fold=1).timestamp() - start.timestamp())
         for local in CronSim(self._minute_expression, start.replace(tzinfo=None) - repeated):
             minute = int(local.replace(tzinfo=self._zone, fold=fold).timestamp())

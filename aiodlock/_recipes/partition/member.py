@@ -32,14 +32,14 @@ _log = logging.getLogger("aiodlock")
 
 # How often a member counts the group's members and adjusts the number of items that it owns.
 _BALANCE_INTERVAL_S: Final = 1.0
-# A member that owns fewer items than its share may look for free items again before
-# `_BALANCE_INTERVAL_S` has passed. This is the minimum time between its attempts.
+# The minimum time between two such adjustments. A member does not always wait for the full
+# `_BALANCE_INTERVAL_S`, for example when it owns too few items and is searching for free ones.
 _MIN_BALANCE_INTERVAL_S: Final = 0.1
 # The number of item locks to inspect concurrently while searching for free items.
 _INSPECT_BATCH_SIZE: Final = 100
-# A member that owns too few items keeps inspecting the locks of the other items until one is free.
-# While the group's members and items stay the same, the member slows its search until it inspects
-# at most this many locks per second.
+# A member that owns less than its share of the items polls the item locks to find a free item. If
+# the group's members and items do not change, polling gradually slows to at most this many locks
+# per second.
 _MAX_INSPECTIONS_PER_S: Final = 200
 # The minimum time between warnings about items that could not be acquired. Without a limit,
 # thousands of items could each log the same error.
@@ -178,7 +178,8 @@ class PartitionMember:
             await lease.extend()
             return _BALANCE_INTERVAL_S
         if member_tokens != self._member_tokens:
-            # Reload the item list when the members change, unless this member has just joined.
+            # Reload the item list when the members change. Skip this on the first call (when
+            # `_member_tokens` is still empty), because the items were just loaded at startup.
             if self._member_tokens:
                 self._item_source.reload_requested.set()
             self._member_tokens = member_tokens
@@ -195,10 +196,11 @@ class PartitionMember:
     async def _acquire_free_items(self, target_count: int) -> float:
         """Acquire free items until this member owns `target_count` items.
 
-        Each call stops searching after about one second.
+        The search for free items stops after about one second, even if more items are needed.
 
         Returns:
-            The time at which to continue the search, or infinity if there is no need to.
+            The time at which to search again. Infinity if the member already had enough items, or
+            if there are no other items to check.
         """
         if len(self._list_assigned_items()) >= target_count:
             return math.inf
@@ -232,9 +234,9 @@ class PartitionMember:
         """
         await asyncio.shield(self.joined)
         while True:
-            # Wait, so that members that have not reached their quota can take the free items first.
-            # If a member crashes, the group can take up to the TTL of `join_lock` to notice and
-            # raise the remaining members' quotas, so wait at least that long.
+            # Give members that are below their quota time to take the free items first. Wait at
+            # least the TTL of `join_lock`: after a member crashes, the others can take that long to
+            # notice the crash and increase their quotas.
             grace_period_s = max(self._group.join_lock.ttl, 4 * self._compute_search_interval())
             await asyncio.sleep(max(grace_period_s, self._item_source.refresh_interval))
             unassigned = list(self._get_unassigned_check_times())
@@ -312,9 +314,9 @@ class PartitionMember:
         Items that this member held before are checked first. The rest are checked in random order,
         so that members rarely compete for the same item.
         """
-        # This member may hold more items than its quota, because no other member took them. The
-        # group's members or items have now changed, so another member may be able to take them.
-        # Stop exempting them from the quota, so that this member releases any excess.
+        # This member took `_extra_items` on top of its quota because no other member took them. Now
+        # that the group has changed, another member may be able to. Clear the set, so that this
+        # member releases any items over its quota.
         self._extra_items.clear()
         previous, self._changed_at = self._next_check_at, clock.now()
         self._next_check_at = {
@@ -330,8 +332,8 @@ class PartitionMember:
             if worker.acquire_error is not None:
                 self._log_acquire_error(worker.acquire_error)
             if name in self._next_check_at:
-                # If this member held the item, it should try to reacquire it before trying other
-                # items. Items are checked in order of `_next_check_at`, so -1 puts this one first.
+                # If the worker had acquired the item, try to reacquire that item before any others.
+                # The item with the earliest check time is tried first, so use a time of -1.
                 self._next_check_at[name] = (
                     -1 if worker.lease else clock.now() + _MIN_BALANCE_INTERVAL_S
                 )

@@ -21,8 +21,9 @@ from .member import PartitionMember
 class Partitioner:
     """Divides a list of items among the running instances of a service.
 
-    Returned by `LockClient.partition`. The process is a member of the group while it is inside
-    `async with partitioner`. You can call the `owner` method without joining the group.
+    Returned by `LockClient.partition`. The instances that share the items form a group. An instance
+    is a member of the group while it is inside `async with partitioner`. You can call the `owner`
+    method without joining the group.
     """
 
     def __init__(
@@ -105,9 +106,8 @@ class Partitioner:
             error = None
         cancelled = await self._stop_member()
         failure = None if task.cancelled() else task.exception()
-        # Only one exception can be raised. As with a lock, an exception from the `async with` body
-        # has the highest priority, followed by a cancellation and then by an error from the
-        # background task.
+        # Only one exception can be raised. In order of priority, that is an exception from the
+        # `async with` body, a cancellation of the current task, or the background task's error.
         if error is None:
             if (pending_error := cancelled or failure) is not None:
                 raise pending_error
@@ -123,7 +123,7 @@ class Partitioner:
     def _on_member_task_done(self, task: asyncio.Task[None]) -> None:
         """Cancel the `async with` block if the background task has failed.
 
-        Otherwise the service would keep running without serving any items.
+        Without the background task, no items are served, so the block must not keep running.
         """
         if not task.cancelled() and task.exception() and self._scope is not None:
             self._scope.cancel()

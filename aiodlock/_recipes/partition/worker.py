@@ -77,8 +77,9 @@ class ItemWorker(JobRunner):
     def _delay_next_run(self, controller: LeaseController, next_run_at: float) -> None:
         """Record when to restart `serve`. The worker keeps the lease until then.
 
-        Unlike the base class, do not set a cooldown. A cooldown would keep the lock unavailable
-        even after this member released it, so no other member could take over the item.
+        The base class enforces the delay with a cooldown, which keeps the lock unavailable even
+        after it is released. Here, a cooldown would prevent another member from taking over the
+        item, so this method does not set one.
         """
         self._next_run_at = next_run_at
 

@@ -150,9 +150,9 @@ async def _break_leases(
     result: ResultRecord | None,
     grace: GraceStatus | None,
 ) -> int:
-    # With `failover_grace`, a holder restores its lease if the server loses it. Enable the option
-    # for this client too, so that the server remembers that the lease was broken on purpose and
-    # does not let the holder restore it.
+    # With `failover_grace`, a holder restores its lease if the server loses it. A lease that was
+    # broken on purpose must not be restored. The server records the break only if the admin client
+    # also uses `failover_grace`, so pass the option on.
     failover_grace = None if grace is None else grace.failover_grace
     async with open_admin_client(args, failover_grace=failover_grace) as admin:
         lock = admin.locks.lock(args.name)

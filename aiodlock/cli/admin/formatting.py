@@ -69,7 +69,7 @@ class LockReport:
 
     @property
     def is_partition_group(self) -> bool:
-        """Whether this lock stores the membership list of a partition group."""
+        """Whether this lock represents a partition group, with the members as its holders."""
         return any(map(is_member, self.snapshot.holders))
 
     @property
@@ -84,8 +84,8 @@ class LockReport:
     def permits(self) -> int | None:
         """The number of permits of the semaphore, or None if the lock is not a semaphore.
 
-        Each client passes its own `permits` value, so the values may differ. This is the lowest
-        value among the holders, or among the waiters if there are no holders.
+        Clients can pass different `permits` values for the same semaphore. This property returns
+        the lowest value among the holders, or among the waiters if there are no holders.
         """
         owner_tokens = [record.owner_token for record in self.snapshot.holders]
         owner_tokens = owner_tokens or [waiter.token for waiter in self.snapshot.queue]

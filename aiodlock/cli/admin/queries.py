@@ -71,7 +71,8 @@ class AdminClient:
     async def fetch_grace(self) -> GraceStatus | None:
         """Return the clients' `failover_grace` setting and the time left in the grace period.
 
-        Return None if no client uses that option on this server, or if its state cannot be read.
+        Return None if no client uses that option on this server, or if the key that stores the
+        grace period cannot be read (for example, because the Redis user lacks permission).
 
         Raises:
             ServerUnreachable: The server did not respond.

@@ -74,7 +74,7 @@ def compute_poll_delay(report: LockReport | None) -> float:
     if report is None:
         return 0.5
     if not report.snapshot.holders:
-        return 0.1  # The first waiter is about to acquire the lock.
+        return 0.1  # Nobody holds the lock, but the first waiter is about to acquire it.
     remaining = report.snapshot.holders[0].ttl_left
     return 2.0 if remaining is None else min(remaining + 0.005, max(0.1, min(2.0, remaining / 15)))
 

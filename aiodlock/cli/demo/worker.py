@@ -39,9 +39,9 @@ def run_demo_worker(lock: str, url: str, prefix: str, pipe: Connection) -> None:
 
     The parent process sends jobs through `pipe`. The worker sends these messages back:
 
-    - `(time, fencing token)` when a job starts.
-    - `time` when a job ends.
-    - `("killed", time)` just before the worker kills itself.
+    - `(timestamp, fencing token)` when a job starts.
+    - A timestamp when a job ends.
+    - `("killed", timestamp)` just before the worker kills itself.
     - A `LostReason` if the worker loses its lease.
     - An error message if the worker crashes.
     """

@@ -8,8 +8,8 @@ The monitor's stdin is a private pipe, to which `aiodlock run` writes the comman
 command exits first, `aiodlock run` kills the monitor, so that the monitor cannot kill an unrelated
 process that reuses the PID.
 
-This script does not import aiodlock, so it needs only about 4 MB of memory and 20 ms of CPU time at
-startup.
+To stay lightweight, this script does not import aiodlock. It uses about 4 MB of memory and takes
+about 20 ms of CPU time to start.
 """
 
 import contextlib

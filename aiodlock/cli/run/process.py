@@ -79,7 +79,7 @@ async def spawn_child(
 class ParentMonitor:
     """Starts and stops the monitor, a helper process that kills the command if this process dies.
 
-    The command runs in the monitor's process group, so the group ID is the monitor's PID.
+    The monitor leads a new process group, whose ID is `self.pid`. The command runs in that group.
     """
 
     def __enter__(self) -> Self:
@@ -187,13 +187,13 @@ class ChildProcess:
         os.killpg(self._pgid, signal.SIGKILL)
 
     def _send_signal(self, signum: Signals) -> None:
-        """Send a signal to the command's process group.
+        """Send a signal to the command.
 
-        Signals in `PROCESS_ONLY_SIGNALS` go only to the command's process, not to the whole group.
+        Most signals go to the whole process group in which the command was started. Signals in
+        `PROCESS_ONLY_SIGNALS` go only to the command's own process.
 
-        If the command has moved to a new process group of its own, that whole group receives every
-        signal, even those in `PROCESS_ONLY_SIGNALS`. The original group still receives all signals
-        except those in `PROCESS_ONLY_SIGNALS`.
+        If the command has since created its own process group, both kinds of signal also go to
+        every process in that new group.
         """
         # A suspended process cannot handle SIGTERM or SIGHUP until it is resumed. Follow these
         # signals with SIGCONT, as shells and init systems do.
@@ -225,8 +225,8 @@ class ChildProcess:
             code = os.waitstatus_to_exitcode(status)
             self.exit_status.set_result(code if code >= 0 else 128 - code)
         elif self._is_monitored:
-            # Check whether the monitor has exited, but do not reap it (WNOWAIT). The monitor's PID
-            # must not be reused yet, because it is also the ID of the command's process group.
+            # Check whether the monitor has exited. Its PID is also the ID of the command's process
+            # group, so do not reap it (WNOWAIT). Reaping would let the system reuse that ID.
             wait_flags = os.WEXITED | os.WNOHANG | os.WNOWAIT
             if os.waitid(os.P_PID, self._pgid, wait_flags):
                 self._is_monitored = False
@@ -253,10 +253,10 @@ class ChildProcess:
         if suspend_current_process(pgid):
             return  # This process was resumed. The SIGCONT handler will resume the command.
         # The kernel did not suspend this process, because its process group is orphaned (no shell
-        # controls it). Without a shell, the command would stay suspended forever, so resume it
-        # here. If the command was suspended for using the terminal from the background, send SIGHUP
-        # first. The kernel does the same to suspended processes when their group becomes orphaned.
+        # controls it). Without a shell, the command would stay suspended forever, so resume it.
         if signum in _TTY_ACCESS_SIGNALS:
+            # The command needs the terminal but cannot get it. Send SIGHUP before resuming it, as
+            # the kernel does for suspended processes whose group becomes orphaned.
             self._send_signal(Signals.SIGHUP)
         self._resume_if_allowed()
 

@@ -140,7 +140,8 @@ def interrupt_process_group() -> None:
     """Send SIGINT to this process's group, so that Ctrl-C also stops the calling shell script.
 
     `aiodlock run` runs its command in a separate process group, in the foreground. On Ctrl-C, the
-    terminal sends SIGINT only to that group, so the calling script does not receive it.
+    terminal sends SIGINT only to the command's group. The script that started `aiodlock run` is in
+    this process's group, so it would not receive the signal without this call.
     """
     if is_interactive() and signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.SIG_DFL)

@@ -26,13 +26,13 @@ from aiodlock.cli.run.process import ChildProcess, spawn_child
 from aiodlock.cli.run.signals import FATAL_SIGNALS, SignalHandler
 
 # If the lease is about to expire, the command receives SIGTERM early, so that it can exit while the
-# lock is still held. The time from SIGTERM to the expiry is the grace period. It is 5 s or a third
-# of the TTL, whichever is shorter. This leaves the watchdog at least a third of the TTL to retry a
-# failed extension before SIGTERM is sent.
+# lock is still held. The time from SIGTERM to the expiry is the grace period: 5 s or a third of the
+# TTL, whichever is shorter. If an extension fails, the watchdog has at least a third of the TTL to
+# retry it before SIGTERM is sent.
 _MAX_GRACE_S: Final = 5.0
 _GRACE_RATIO: Final = 1 / 3
-# SIGKILL is sent when this fraction of the grace period remains, so that the command is dead before
-# the lease expires.
+# The command must be dead before the lease expires, so SIGKILL is sent slightly early. This is the
+# safety margin, as a fraction of the grace period.
 _KILL_RESERVE_RATIO: Final = 0.1
 # The maximum time between SIGTERM and SIGKILL if the lease is already lost. It is short because
 # another client may already hold the lock.
@@ -93,16 +93,15 @@ async def run_periodically(
 
         async def work(lease: Lease) -> None:
             if stopped_by:
-                # A signal arrived just as this run began, and `stop()` has cancelled the job. If
-                # the command ran now, its success would not be recorded. Do not start it, and wait
-                # here until the cancellation reaches this task.
+                # A signal arrived just as this run began, and `stop()` has cancelled the job. A
+                # cancelled job would not record a successful run, so do not start the command.
+                # Wait here until the cancellation reaches this task.
                 await asyncio.get_running_loop().create_future()
             status = await _run_command(command, lease, signal_handler)
             if signal_handler.shutdown_signal is not None:
                 stop(signal_handler.shutdown_signal)
-                # The command probably failed because the signal interrupted it. Do not return,
-                # because the run would then count as successful. Instead, wait for the cancellation
-                # that `stop()` has just requested.
+                # If the command failed, the shutdown signal probably interrupted it. Returning
+                # would record the run as successful, so wait here until the job is cancelled.
                 if status != 0:
                     await asyncio.get_running_loop().create_future()
             elif status != 0:

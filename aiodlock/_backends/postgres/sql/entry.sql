@@ -28,9 +28,9 @@ DECLARE
   _settings text;
 BEGIN
   -- Switch to READ COMMITTED, because each statement must see the changes that other transactions
-  -- committed while this one waited for a row lock. aiodlock_v1 is a procedure because a function
-  -- cannot switch the isolation level. Setting the level once per session would not work either,
-  -- because a connection pooler may run each transaction in a different session.
+  -- committed while this one waited for a row lock. The level is checked on every call, because a
+  -- connection pooler may run each transaction in a different session. Switching requires a COMMIT,
+  -- which a function cannot run, so aiodlock_v1 must be a procedure.
   IF current_setting('transaction_isolation') <> 'read committed' THEN
     COMMIT;
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
@@ -53,19 +53,18 @@ BEGIN
   -- still uses the lock. A batch that only updates queue entries or ends leases does not need to
   -- wait. If a crash undoes such a batch, the leftover entries and leases simply expire.
   --
-  -- A retried request may find that its first attempt already granted the lock, and so have nothing
-  -- to change. It must still wait for that grant to reach the replicas. PostgreSQL skips the wait
-  -- in a transaction that writes nothing, but the retry always locks a row, which counts as a
-  -- write. Its commit therefore waits until the replicas have all earlier writes, including the
-  -- grant.
+  -- If the first attempt of a request already granted the lock, a retry has nothing to change, but
+  -- it must still wait for the grant to reach the replicas. PostgreSQL waits only if a transaction
+  -- writes something. The retry always locks a row, which counts as a write, so its commit waits
+  -- until the replicas have all earlier writes, including the grant.
   IF NOT _must_sync THEN
     _settings := set_config('synchronous_commit', 'off', true);
   ELSIF current_setting('synchronous_commit') IN ('off', 'local') THEN
     _settings := set_config('synchronous_commit', 'on', true);
   END IF;
-  -- If a commit is not confirmed by a synchronous replica, PostgreSQL reports only a warning. The
-  -- client therefore treats every warning as a failed commit. Warnings were turned off above to
-  -- hide unrelated ones, so turn them back on for the commit.
+  -- Turn warnings back on for the commit. If a synchronous replica does not confirm the commit,
+  -- PostgreSQL reports a warning instead of an error. The client treats any warning as a failed
+  -- commit, which is why warnings were turned off until this point.
   _settings := set_config('client_min_messages', 'warning', true);
   -- Commit before replying, so that a client that does not read the reply cannot keep rows locked.
   COMMIT;
@@ -217,15 +216,15 @@ RETURNS int8 LANGUAGE sql STABLE AS $$
 $$;
 
 -- List this database's advisory locks that have a 64-bit key, with the process ID of each holder.
--- Callers search this list to find the open transactions that called Lease.guard().
+-- Lease.guard() takes such a lock, so this list shows which open transactions have called it.
 CREATE OR REPLACE FUNCTION aiodlock_v1_guards() RETURNS TABLE (id int8, pid int) LANGUAGE sql AS $$
   SELECT (classid::int8 << 32) | objid::int8, pid FROM pg_locks
   WHERE locktype = 'advisory' AND objsubid = 1 AND pid IS NOT NULL
     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 $$;
 
--- Delete the expired records in aiodlock_note, and the locks that have not been used for a minute.
--- To stay fast, one call deletes at most _limit records and _limit locks.
+-- Delete expired temporary records (the aiodlock_note table) and locks that have not been used for
+-- a minute. Each call deletes at most _limit of each kind, so that it finishes quickly.
 CREATE OR REPLACE FUNCTION aiodlock_v1_purge(_limit int) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   _name text;
@@ -243,11 +242,11 @@ BEGIN
     -- new lock unable to issue tokens.
     IF aiodlock_v1_is_valid_counter(_fence) AND aiodlock_v1_clear(_name) THEN
       IF _fence > aiodlock_v1_high_water_mark() THEN
-        -- Future fencing tokens must exceed this lock's last token, so raise the high-water mark
-        -- (an upper bound on the tokens of deleted locks) before deleting the lock.
+        -- If this lock is used again after it is deleted, its fencing tokens must keep increasing.
+        -- New locks start above a shared high-water mark, so raise the mark to this lock's token.
         --
-        -- Tokens are normally timestamps. Raising the mark to at least the current time therefore
-        -- covers the other unused locks too, and avoids updating the mark for each of them.
+        -- If the current time is higher, use that instead. Tokens are normally past timestamps, so
+        -- the mark then does not have to be raised again for the other locks in this loop.
         --
         -- If another transaction is updating the mark, stop instead of waiting. A later call will
         -- delete the remaining locks.

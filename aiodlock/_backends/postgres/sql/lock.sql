@@ -22,7 +22,8 @@
 --                 which lets the caller take over the lock from its previous holder.
 --
 -- The reply is one of the following:
---   ["owned", lease value]  The lock was acquired.
+--   ["owned", lease value] The lock was acquired. An optional third item lists the notifications
+--                          that were sent to waiters.
 --   ["refused", ...]       The lock is not available. The remaining items are listed below.
 --   ["kept"]               The lock is not needed, because the `once` call has a cached result.
 --   ["taken"]              A lock of another type, such as a semaphore, is using this name.
@@ -39,7 +40,7 @@
 --      if there are several holders.
 --   3. The notifications that were sent to waiters.
 --   4. The number of seconds left on the blocking lease.
---   5. The caller's position in the queue.
+--   5. The caller's position in the queue: 0 if first, 1 if further back, or -1 if not queued.
 --   6. The number of waiters.
 --   7. The most recently issued fencing token.
 --   8. Whether the blocking lease has expired, but is still protected by Lease.guard().
@@ -111,8 +112,8 @@ BEGIN
       UPDATE aiodlock_lease SET waiters = waiters + 1 WHERE name = _row.name AND seat = '';
     END IF;
   END IF;
-  -- If the lock's main row (_row) has no valid lease, try to grant the lock. This condition is
-  -- always true for read-write locks and semaphores, which store their leases in separate rows.
+  -- Try to grant the lock, unless its main row (_row) holds an unexpired lease. Read-write locks
+  -- and semaphores store their leases in other rows, so they always enter this branch.
   IF _row.ends <= clock_timestamp() THEN
     IF (aiodlock_v1_head(_row.name)).token <> _token THEN
       _notified := aiodlock_v1_let_in(_row.name);

@@ -34,9 +34,9 @@ CREATE OR REPLACE FUNCTION aiodlock_v1_purge_time() RETURNS timestamptz LANGUAGE
   SELECT to_timestamp((floor(date_part('epoch', now()) / 60) + 2) * 60)
 $$;
 
--- Return the high-water mark, or 0 if none is stored. The rows of unused locks are eventually
--- deleted, and the mark is an upper bound on the fencing tokens that those rows contained. It is
--- kept for at least a day after it was last increased.
+-- Return an upper bound on the fencing tokens of unused locks whose rows have been deleted. This
+-- bound is called the high-water mark, and is stored for at least a day after its last increase.
+-- Return 0 if no mark is stored.
 CREATE OR REPLACE FUNCTION aiodlock_v1_high_water_mark() RETURNS int8 LANGUAGE plpgsql AS $$
 BEGIN
   RETURN coalesce((SELECT result::int8 FROM aiodlock_note WHERE about = 'fence'), 0);
@@ -139,8 +139,8 @@ BEGIN
   RETURN _value;
 END $$;
 
--- Grant the lock to the waiters at the front of the queue, for as long as the lock has room for
--- more holders. One call admits at most 50 waiters. Return the notifications that were sent.
+-- Grant the lock to waiters in queue order, until the lock has no room for another holder. One call
+-- admits at most 50 waiters. Return the notifications that were sent.
 --
 -- If _wake_first is true, wake the first waiter even if it cannot have the lock yet. That waiter
 -- then polls the server and learns when the current lease expires.
@@ -156,14 +156,15 @@ BEGIN
     EXIT WHEN _head.token IS NULL;
     -- The waiter may have crashed, so grant it a short lease that ends when its queue entry would
     -- have expired. A live waiter extends the lease when it next polls. Queue entries normally
-    -- expire within 6 s, but last longer if the server's clock is set back. The lease is
-    -- therefore capped at 6 s.
+    -- expire within 6 s. Cap the lease at 6 s, so that it stays short even if the server's clock
+    -- has been set back.
     _value := CASE WHEN _admitted_count < 50 THEN
       aiodlock_v1_grant(_name, _head.token, least(_head.ends, aiodlock_v1_after(6000))) END;
     IF _value IS NULL THEN
       EXIT WHEN NOT (_admitted_count = 50 OR _admitted_count = 0 AND _wake_first);
-      -- Either _wake_first is true, or this call has reached its limit of 50 waiters. Wake the next
-      -- waiter so that it polls the server. That poll admits more waiters if the lock has room.
+      -- Either _wake_first is true, or this call has already granted the lock to 50 waiters. Wake
+      -- the next waiter so that it polls the server. If the lock has room for more holders, the
+      -- server grants it to more waiters when it handles that poll.
       RETURN _notified || aiodlock_v1_tell(_head.token || '/0');
     END IF;
     PERFORM aiodlock_v1_leave(_name, _head.token);

@@ -211,8 +211,8 @@ class ClusterRouter:
     async def _fetch_slots(self) -> Exception | None:
         """Load the slot map from the cluster, and return the error if that fails.
 
-        This method runs as a background task, and its callers may stop waiting for it. If it then
-        raised the error, asyncio would log "Task exception was never retrieved".
+        This method runs as a background task whose result may never be read. The error is returned
+        rather than raised, so that asyncio does not log "Task exception was never retrieved".
         """
         # The first load of the slot map opens two connections in sequence, so it gets twice the
         # connect timeout. Later refreshes get only the request timeout, so that an unresponsive

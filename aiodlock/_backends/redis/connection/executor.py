@@ -67,8 +67,8 @@ class ScriptExecutor:
     borrows a separate connection from the pool instead.
 
     Args:
-        probe_once: If true, do not retry the permission check after a transient error. The executor
-            checks the Redis user's permissions before it first acquires a lock on a server.
+        probe_once: The executor checks the Redis user's permissions before it first acquires a lock
+            on a server. If `probe_once` is true, this check is not retried after a transient error.
     """
 
     def __init__(
@@ -90,9 +90,10 @@ class ScriptExecutor:
         self._loop = asyncio.get_running_loop()
         self._verified_nodes: set[str] = set()
         self._probes: dict[str, asyncio.Task[object]] = {}
-        # The most recent error of each node's permission check.
+        # For each node, the latest error that occurred while checking the Redis user's permissions.
         self._probe_errors: dict[str, TransientError] = {}
-        # Borrow one connection at a time, because the pool may not have more to spare.
+        # Ensures that the executor borrows only one connection from the pool at a time, because the
+        # pool may have few free connections.
         self._borrow_mutex = asyncio.Lock()
         self._borrower_count = 0
         self.encoders: Mapping[LuaScript, RequestEncoder] = {}
@@ -193,7 +194,7 @@ class ScriptExecutor:
 
         This method is used when the shared connection (`multiplexer`) seems unresponsive. Return
         None if the call gets no reply or cannot be sent, for example because the pool has no spare
-        connection. The caller then falls back to the shared connection, which may only be slow.
+        connection. The caller then tries the shared connection, in case it is slow but still works.
         """
         if not call.can_hedge or self._borrower_count >= _MAX_BORROWERS:
             return None
@@ -321,8 +322,9 @@ class ScriptExecutor:
         """Handle an error reply, and return the call's result if the error is recoverable.
 
         While Redis Cluster moves a hash slot, it may redirect a call (ASK) or reject a call that
-        uses several keys (TRYAGAIN). Follow the redirect, or run the single-key version of the call
-        if there is one. In all other cases, raise the error as an aiodlock exception.
+        uses several keys (TRYAGAIN). After ASK, this method follows the redirect. After TRYAGAIN,
+        it runs the single-key version of the call, if there is one. In all other cases, it raises
+        the error as an aiodlock exception.
         """
         if isinstance(reply, AskError):
             redirected_reply = await self._execute_on_borrowed_connection(

@@ -2,8 +2,8 @@
 
 Redis replies in request order, so pending calls form a FIFO queue. Submitting a call returns a
 future without blocking. A cancelled call stays in the queue until its reply arrives, so later
-replies still match their calls. Requests made in the same event loop iteration are batched into a
-few writes.
+replies still match their calls. Requests made in the same event loop iteration are written to the
+socket in batches.
 
 One timer checks the deadlines of all calls. A single late reply does not close the connection,
 because the server may just be slow or the event loop may have been blocked. The connection is
@@ -93,10 +93,10 @@ class Multiplexer(asyncio.Protocol):
     ) -> asyncio.Future[Any]:
         """Queue `call` for sending, and return a future whose result is the reply or the error.
 
-        If half of the time until `deadline` passes and the connection has received nothing,
-        `on_overdue` is called once. This callback can resend the call on another connection and
-        pass the reply to `call.resolve`. Calls that must not be resent this way (`call.can_hedge`
-        is false) never trigger the callback.
+        If the connection has still received nothing halfway to `deadline`, `on_overdue` is invoked
+        once. This callback can resend `call` on another connection and pass the reply to
+        `call.resolve`. The callback is never invoked if `call.can_hedge` is false, which means that
+        `call` must not be resent on another connection.
         """
         if call.future is not None:
             call = call.copy_for_retry()
@@ -111,8 +111,8 @@ class Multiplexer(asyncio.Protocol):
         elif call.can_reconnect and self.has_replied and not self._pending:
             call.overdue_at, call.on_overdue = (now + deadline) / 2, self._abort_idle_connection
             # The connection is closed if there is no reply by `overdue_at`. If this call has a very
-            # short timeout, even a healthy connection may not reply that soon. Allow at least an
-            # eighth of the client's `request_timeout`, but do not go past the call's deadline.
+            # short timeout, even a healthy connection may miss that time. So give the server at
+            # least `request_timeout / 8` to reply, unless the call's deadline comes first.
             if call.overdue_at < (earliest := now + self._request_timeout / 8):
                 call.overdue_at = min(earliest, deadline)
         call.on_sent(self.connection_id)
@@ -142,8 +142,8 @@ class Multiplexer(asyncio.Protocol):
 
         A firewall may have dropped the connection while it was idle.
         """
-        # If the event loop was recently blocked (`_has_stall_grace` is false), the reply may be
-        # waiting unread in the socket, so keep the connection open.
+        # `_has_stall_grace` is false if the event loop was recently blocked. In that case, the
+        # reply may have arrived but not been read yet, so keep the connection open.
         if len(self._pending) == 1 and self._has_stall_grace:
             self.abort(f"no reply for {self._loop.time() - call.started_at:.2g} s")
 
@@ -217,8 +217,8 @@ class Multiplexer(asyncio.Protocol):
             try:
                 call.on_reply(self.connection_id, reply)
             except Exception as error:
-                # Fail this call here. It was already removed from the queue, so `abort` would miss
-                # it.
+                # `abort` fails only the calls that are still in `_pending`. This call has already
+                # been removed, so fail it here.
                 call.resolve(_make_connection_error(error))
                 raise
             call.resolve(reply)
@@ -226,8 +226,8 @@ class Multiplexer(asyncio.Protocol):
     def _handle_error_or_invalid_reply(self, call: ScriptCall, reply: Any) -> bool:
         """Handle an error reply or a malformed reply.
 
-        Return True if the reply was fully handled here, or False if it must be passed on to the
-        caller.
+        Return False for an ordinary error reply, which must be passed on to the code that made the
+        call. Return True if the reply needs no further handling.
         """
         if isinstance(reply, NoScriptError) and not call.uses_eval:
             # Resend the call only if its caller is still waiting. A caller that gave up may already
@@ -254,8 +254,8 @@ class Multiplexer(asyncio.Protocol):
     def _resend_with_script(self, call: ScriptCall) -> None:
         """Send `call` again after the server reported that it does not have the script.
 
-        Only the first such call sends the script's source with EVAL. The calls queued behind it use
-        EVALSHA, because the server will have loaded the script by then.
+        If several calls fail because the same script is missing, only the first is resent with
+        EVAL, which loads the script. The server runs the others after it, so they can use EVALSHA.
         """
         call.uses_eval = call.script not in self._loading_scripts
         self._loading_scripts.add(call.script)
@@ -320,8 +320,8 @@ def _requires_reconnect(reply: Exception) -> bool:
     """Return whether the error means that this connection can no longer be used."""
     if isinstance(reply, AuthenticationError | ReadOnlyError) or not is_error_reply(reply):
         return True
-    # When a cluster node is demoted from primary to replica, it returns a "non local key" error on
-    # connections that allow reads from replicas. The client must then connect to the new primary.
+    # If this connection allows reads from replicas, a "non local key" error can mean that the
+    # cluster node has been demoted to a replica. The client must then connect to the new primary.
     return "non local key" in str(reply)
 
 

@@ -122,7 +122,7 @@ class BorrowedConnection:
             raise TransientError(describe_error(error)) from error
 
     async def connect(self) -> None:
-        """Open the socket and log in, using the current TLS files and credentials."""
+        """Reload any TLS certificates or keys that have changed, then connect and log in."""
         reload_tls_files((self.connection,))
         try:
             await self._source.ensure_connection(self.connection)
@@ -139,8 +139,7 @@ class BorrowedConnection:
 
         The connection must be closed because replies to earlier requests may still arrive on it.
 
-        Errors are logged instead of raised. They can come from user code, such as a custom pool, or
-        from a pool that was reset.
+        If closing or returning the connection fails, the error is logged instead of raised.
         """
         if get_running_loop_or_none() is None:
             return  # The task is being garbage-collected after its event loop has closed.
@@ -174,9 +173,9 @@ class BorrowedConnection:
     async def switch_to_resp2(self) -> None:
         """Switch the connection to the RESP2 protocol, which has no unsolicited push messages.
 
-        With RESP3, another client can use CLIENT TRACKING to send push messages to this connection.
-        If redis-py had read only part of such a message when `Multiplexer` took over the socket,
-        `Multiplexer` would misread all later replies.
+        redis-py opens the connection, and `Multiplexer` then takes over the socket. With RESP3, a
+        push message can arrive at any time, for example if another client uses CLIENT TRACKING. If
+        redis-py had read only part of that message, `Multiplexer` would misread all later replies.
 
         The connection cannot simply start in RESP2, because a RESP2 login fails if the client sends
         a password and the server does not require one.
@@ -187,9 +186,9 @@ class BorrowedConnection:
             # and leaves the real reply unread. Skip such leftover replies until the reply to HELLO
             # arrives. The caller's timeout limits how long this loop runs.
             while not _is_resp2_hello_reply(reply := await self.read()):
-                # Treat any error as fatal to the connection. The error may come from a RESP3 push
-                # message that was only partly read, in which case the client cannot find the start
-                # of the next reply.
+                # Give up on the connection after any error. What looks like an error reply may be
+                # the remainder of a push message that redis-py only partly read. In that case, the
+                # client cannot tell where the next reply starts.
                 if isinstance(reply, Exception):
                     raise (
                         reply
@@ -234,8 +233,8 @@ def _is_resp2_hello_reply(reply: Any) -> bool:
 
 def is_error_reply(error: Exception) -> bool:
     """Return whether `error` is an error reply from the server, not a connection failure."""
-    # redis-py raises ConnectionError itself when a connection fails, but raises subclasses of it
-    # for some error replies, such as LOADING and NOAUTH.
+    # redis-py raises a plain ConnectionError when a connection fails. It uses subclasses of
+    # ConnectionError for some error replies, such as LOADING and NOAUTH.
     is_connection_subclass = (
         isinstance(error, RedisConnectionError) and type(error) is not RedisConnectionError
     )
@@ -268,14 +267,14 @@ def _read_script(name: str) -> str:
 
 
 class LuaScript:
-    """A Lua script, with the EVAL and EVALSHA commands that run it encoded in advance.
+    """A Lua script and its pre-encoded EVAL and EVALSHA commands.
 
     Args:
         name: The file name in the `lua` directory, without the extension.
         min_reply_length: The minimum number of items in a valid reply.
-        use_eval: Whether to always run the script with EVAL instead of EVALSHA. The permission
-            check uses this to verify that the user may run EVAL.
-        prelude: The name of another file, whose code runs before the script.
+        use_eval: Whether to always run the script with EVAL instead of EVALSHA. Set this to
+            test whether the Redis user has permission to run EVAL.
+        prelude: The name of another Lua file, whose code is prepended to the script.
     """
 
     def __init__(
@@ -318,9 +317,9 @@ class ScriptCall:
     can_reconnect = False
     """Whether the client may close an unresponsive connection before this call times out.
 
-    This applies only if `can_hedge` is false and the connection was idle when the call was sent.
-    The client waits for about half of the call's timeout and then closes the connection, which
-    leaves time to retry on a new one.
+    If no reply arrives within about half of the call's timeout, the client closes the connection so
+    that there is still time to retry on a new one. This applies only if `can_hedge` is false and
+    the connection was idle when the call was sent.
     """
     acquires_lock = False
     """Whether the call can acquire a lock.
@@ -469,7 +468,8 @@ def is_key_denied(error: BaseException) -> bool:
 def translate_error(error: BaseException, name: str, key: str = "") -> LockError | TransientError:
     """Return the aiodlock exception for an error reply or a connection failure.
 
-    `key` is the key of the lock `name`, if known. It is used to suggest ACL rules.
+    `name` is the lock's name, and `key` is its Redis key, if known. If Redis denied access to a
+    key, the exception's message uses `key` to suggest the ACL rules that the Redis user needs.
     """
     message = describe_error(error)
     if invalid_counter := _INVALID_COUNTER_PATTERN.search(message):

@@ -24,9 +24,9 @@ _log = logging.getLogger("aiodlock")
 
 _MIN_RETRY_DELAY_S: Final = 0.05
 _MAX_RETRY_DELAY_S: Final = 5.0
-# The delay before reconnecting doubles with each failure. When `resubscribe` closes the connection
-# on purpose, the client should reconnect quickly. `resubscribe` therefore caps the failure count at
-# this value, which limits the delay to 0.2 s (`_MIN_RETRY_DELAY_S` doubled twice).
+# The delay before reconnecting doubles with each connection failure. `resubscribe` needs to
+# reconnect quickly even after many failures, so it caps the failure count at this value. The delay
+# is then at most 0.2 s (`_MIN_RETRY_DELAY_S` doubled twice).
 _MAX_RESUBSCRIBE_BACKOFF_STEPS: Final = 2
 # Let other tasks run after this many messages. Any client can publish to the channel, so a flood of
 # messages could otherwise block the event loop.
@@ -193,8 +193,8 @@ class Subscriber:
 
     def _stop_waiting_for_pong(self) -> None:
         pong = self._pong
-        # Check that the event loop is still open, because this method also runs when the task is
-        # garbage-collected after the loop has closed.
+        # If the event loop closes while the subscriber's task is still listening, this method is
+        # called when that task is garbage-collected. `set_result` can fail on a closed loop.
         if pong is not None and not pong.done() and not pong.get_loop().is_closed():
             pong.set_result(None)
 

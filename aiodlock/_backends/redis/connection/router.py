@@ -76,7 +76,7 @@ class ConnectionRouter(Protocol):
         """Return a source of connections to the target node of a MOVED or ASK redirect."""
 
     def report_node_failure(self, key: str) -> None:
-        """Report that the node for `key` returned CLUSTERDOWN, so a new primary must be found."""
+        """Report a CLUSTERDOWN error from the node for `key`. This triggers a slot map refresh."""
 
     async def verify_primary(self, borrowed: BorrowedConnection) -> None:
         """Raise redis-py's `ConnectionError` if `borrowed` no longer leads to the primary."""
@@ -119,7 +119,8 @@ class PrimaryRouter:
         self._on_lost = on_lost
         self._connect_task: asyncio.Task[BaseException | None] | None = None
         self._failure_count = 0
-        # The last error from connecting, or the last reply that caused the connection to be closed.
+        # The most recent failure: either an error while connecting, or a bad reply that made the
+        # client close the connection. It is reported if a caller times out waiting to connect.
         self._last_error: Exception | None = None
         self._is_closed = False
         self._close_tasks: set[asyncio.Task[None]] = set()
@@ -184,11 +185,11 @@ class PrimaryRouter:
     async def _connect(self) -> BaseException | None:
         """Open the multiplexer's connection, and return the error if that fails.
 
-        This method runs in one task that all callers share, and it backs off first if the previous
-        attempt failed. Even thousands of callers therefore cannot flood a restarting server.
+        All callers share one task that runs this method, so only one connection attempt is made at
+        a time. If the previous attempt failed, the task waits before it tries again.
 
-        The error is returned because all callers may stop waiting before the task ends. If the task
-        then raised the error, asyncio would log "Task exception was never retrieved".
+        The callers may all stop waiting before the task ends. If the task then raised the error,
+        asyncio would log "Task exception was never retrieved", so the error is returned instead.
         """
         try:
             if self._failure_count:
@@ -217,11 +218,10 @@ class PrimaryRouter:
         If the first attempt has not finished after a quarter of `request_timeout`, start a second
         attempt alongside it, in case the first attempt's packets were lost.
 
-        The first attempt can also hang because of an asyncio problem in Python 3.12 and later.
-        Writing to a transport whose connection was lost leaves its file descriptor registered with
-        the event loop. If the first attempt's socket reuses that descriptor, it receives no events.
-        The second attempt gets a different descriptor, so it can connect. The first attempt's
-        socket is then closed, which clears the stale registration.
+        The second attempt also works around an asyncio problem in Python 3.12 and later. Writing
+        to a lost connection leaves its file descriptor registered with the event loop. If the first
+        attempt's socket reuses that descriptor, the socket receives no events and the attempt
+        hangs. The second attempt gets a different descriptor, so it can connect.
         """
         return await open_connection(
             lambda: BorrowedConnection.from_source(self._source),

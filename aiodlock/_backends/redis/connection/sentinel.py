@@ -5,10 +5,10 @@ takes about 10 s after a planned failover. During a network partition, it is del
 partition ends. redis-py does not notice the failover, because it queries the Sentinels only when it
 connects.
 
-This module therefore asks the Sentinels for the primary's address regularly. The answer is trusted
-for `_MAX_CHECK_AGE_S` seconds from the start of the query. If a Redis server's reply arrives after
-that time, the client waits for a newer answer. It rejects the reply if the Sentinels report that
-another server is the primary. If no Sentinel responds, it keeps using the last known primary.
+This module therefore polls the Sentinels for the primary's address, and trusts that address for
+`_MAX_CHECK_AGE_S` seconds from the start of the poll. If a reply from Redis arrives after that
+time, the client holds the reply back until the next poll completes, and rejects it if the primary
+has changed. If no Sentinel responds, the client keeps using the last known primary.
 
 The `failover_grace` option uses the stricter rule in `MajorityMonitor` instead.
 """
@@ -58,9 +58,9 @@ _TICK_S: Final = 0.02
 # failover is noticed within that time. It must also be less than `SENTINEL_WINDOW_MS` in
 # grace_marker.lua.
 _MAX_CHECK_AGE_S: Final = 1.75
-# How long to remember which primary a Sentinel reported, after that Sentinel becomes unreachable.
-# If most Sentinels are unreachable, the rest may have missed a failover and still report the old
-# primary. The remembered reports keep the client from switching back to that server.
+# How long to keep using a Sentinel's last report after that Sentinel becomes unreachable. The
+# Sentinels that are still reachable may have missed a failover. If the client used only their
+# reports, it would switch back to the old primary.
 _REPORT_TTL_S: Final = 60.0
 _PRIMARY_REPLACED_MESSAGE: Final = "the Sentinels reported a new primary"
 
@@ -87,8 +87,9 @@ class _SentinelStub(NamedTuple):
 async def _timeout_excluding_loop_stalls(seconds: float) -> AsyncIterator[None]:
     """Time out after `seconds`, not counting time during which the event loop was blocked.
 
-    With an ordinary timeout, a blocked event loop would look like an outage of all Sentinels. In
-    such an outage, the client keeps using the last known primary, so it could miss a failover.
+    While the event loop is blocked, the client cannot read the Sentinels' replies. If an ordinary
+    timeout expired during that time, the client would assume that all Sentinels were down. It would
+    then keep using the last known primary, even after a failover.
     """
     loop = asyncio.get_running_loop()
     timer: asyncio.Handle
@@ -116,8 +117,9 @@ class SentinelMonitor:
     the reply. A new check does not query a Sentinel while an earlier query to it is still running.
 
     A query normally times out after `_QUERY_TIMEOUT_S`. If no primary is known yet, or the previous
-    query to the same Sentinel failed, the monitor probably has to connect first. It then allows
-    `connect_timeout` instead, and also tries a second connection in parallel if the first is slow.
+    query to the same Sentinel failed, the monitor probably has to open a connection. In that case,
+    the timeout is `connect_timeout`. If the connection is slow to open, the monitor tries another
+    one in parallel.
     """
 
     epoch: int | None = None
@@ -146,7 +148,8 @@ class SentinelMonitor:
     def is_fresh_at(self, instant: float) -> bool:
         """Return whether the primary's address can still be trusted at time `instant`.
 
-        The address is trusted for `_MAX_CHECK_AGE_S` after the last completed check started.
+        After each check with the Sentinels, the address is trusted for `_MAX_CHECK_AGE_S` seconds,
+        counted from the start of that check.
         """
         return instant - self._checked_at < _MAX_CHECK_AGE_S
 
@@ -205,7 +208,7 @@ class SentinelMonitor:
             raise RedisConnectionError(self.describe_rejection())
 
     async def aclose(self) -> None:
-        """Cancel the running check of the primary's address, and all queries to Sentinels."""
+        """Cancel the task that checks the primary's address, and all pending Sentinel queries."""
         await cancel_and_wait(self._check_task, *self._queries.values())
 
     async def wait_for_first_report(self) -> None:
@@ -217,8 +220,8 @@ class SentinelMonitor:
 
     async def _check_primary(self) -> None:
         started_at = clock.now()
-        # Wait longer if no primary is known yet, because there is no earlier address to fall back
-        # on.
+        # If this check times out, the client keeps using the primary's last known address. If no
+        # address is known yet, the client cannot connect at all, so give the Sentinels extra time.
         timeout = _CHECK_TIMEOUT_S + (0 if self.address else _QUERY_TIMEOUT_S)
         with suppress(TimeoutError):
             async with _timeout_excluding_loop_stalls(timeout):
@@ -242,7 +245,7 @@ class SentinelMonitor:
         return count > len(self._manager.sentinels) // 2
 
     def _try_start_query(self, sentinel: Redis) -> bool:
-        """Query `sentinel`, or return False if its previous query is still running."""
+        """Start a query to `sentinel`, or return False if the previous one is still running."""
         if sentinel in self._queries and not self._queries[sentinel].done():
             return False
         self._queries[sentinel] = create_shared_task(
@@ -294,9 +297,10 @@ class SentinelMonitor:
         # redis-py does not return the address of a primary that is marked as down, so the client
         # would never learn of the failover. Clear the two "down" flags to get the address anyway.
         state |= {"is_sdown": False, "is_odown": False}
-        # Get the address from redis-py's `discover_master`, because that method applies the
-        # `min_other_sentinels` and `force_master_ip` options, and a user's subclass may override it
-        # to translate addresses. Give it a stub Sentinel that replies with `state`.
+        # Let redis-py's `discover_master` determine the address. That method applies the options
+        # `min_other_sentinels` and `force_master_ip`, and users may override it to translate
+        # addresses. It normally queries the Sentinels, so replace them with a stub that returns the
+        # `state` we already have.
         manager: Any = copy.copy(self._manager)
         manager.sentinels = [_SentinelStub({self._service: state})]
         host, port = await manager.discover_master(self._service)
@@ -321,14 +325,13 @@ class SentinelMonitor:
             )
 
     def _discard_stale_reports(self, started_at: float) -> None:
-        """Discard expired Sentinel reports.
+        """Discard the Sentinels' outdated reports of which server is the primary.
 
-        If a majority of the Sentinels has just responded, also discard the reports of the Sentinels
-        whose last query failed.
+        The client prefers the report with the highest configuration epoch. If a Sentinel service is
+        recreated, its epoch restarts at zero, so an old report could outrank the new ones forever.
 
-        The client prefers the report with the highest configuration epoch. Epochs restart at zero
-        when a Sentinel service is recreated, so keeping an old report could make the client ignore
-        the new reports forever.
+        A report is outdated after `_REPORT_TTL_S` seconds. It is also outdated if the last query to
+        its Sentinel failed and a majority of the Sentinels has responded since `started_at`.
         """
         has_majority = self._has_majority_reported(since=started_at)
         self._reports = {
@@ -358,15 +361,17 @@ class SentinelMonitor:
 class MajorityMonitor(SentinelMonitor):
     """A monitor that uses a primary only while a majority of the Sentinels agrees on it.
 
-    Once a majority has reported a new primary, the old primary can never get a majority again: any
-    two majorities share a Sentinel, and a Sentinel never goes back to an older configuration. Every
-    client therefore stops accepting replies from the old primary within `_MAX_CHECK_AGE_S` seconds.
+    A client accepts replies from a primary only if a majority has confirmed that primary in the
+    last `_MAX_CHECK_AGE_S` seconds. Once a majority has switched to a new primary, too few
+    Sentinels are left to confirm the old one, and a Sentinel never goes back to an older
+    configuration. Every client therefore stops accepting replies from the old primary within
+    `_MAX_CHECK_AGE_S` seconds.
     """
 
     def __init__(self, manager: Sentinel, service: str, connect_timeout: float) -> None:
         super().__init__(manager, service, connect_timeout)
-        # The last time that a majority of the Sentinels agreed on the primary. They are queried at
-        # different times, so use the time at which the first Sentinel in that majority was queried.
+        # When a majority of the Sentinels last agreed on the primary. Each Sentinel in that
+        # majority was queried at a different time, and this is the earliest of those times.
         self._confirmed_at = -math.inf
         self._required_votes = len(manager.sentinels) // 2 + 1
         self._connection_epochs: weakref.WeakKeyDictionary[Connection, int | None] = (
@@ -431,7 +436,7 @@ class MajorityMonitor(SentinelMonitor):
                 self._confirmed_at = report.requested_at
 
     def _warn_if_all_unreachable(self) -> None:
-        """Do not warn, because this monitor already raises an error if no Sentinel responds."""
+        """Skip the base class's warning. If no Sentinel responds, `resolve_primary` raises."""
 
 
 class SentinelConnectionSource:
@@ -465,8 +470,9 @@ class SentinelMultiplexer(Multiplexer):
     """A shared connection that polls the Sentinels, and closes if they report a new primary.
 
     Polling stops while the event loop is blocked, so the connection could miss a failover and
-    receive replies from a former primary. If the last poll is not recent, the connection holds back
-    replies until the Sentinels confirm that the server is still the primary.
+    receive replies from a former primary. If a reply arrives `_MAX_CHECK_AGE_S` seconds or more
+    after the last successful poll, the connection therefore holds it back until the Sentinels
+    confirm that the server is still the primary.
     """
 
     def __init__(
@@ -554,8 +560,8 @@ class SentinelRouter(PrimaryRouter):
             await self._monitor.aclose()
 
     async def _borrow_connection(self) -> BorrowedConnection:
-        # The client may be reconnecting because of a failover. It does not poll the Sentinels while
-        # it is disconnected, so ask them now which server is the primary.
+        # The client does not poll the Sentinels while it is disconnected, so it may have missed a
+        # failover. Ask the Sentinels now which server is the primary.
         self._monitor.start_primary_check()
         return await super()._borrow_connection()
 

@@ -38,10 +38,10 @@ REJECTION_DELAY_S: Final = 300.0
 
 
 class ShardSubscriber(Subscriber):
-    """Subscribes to the most recently used shard channels of one cluster node.
+    """Keeps subscriptions to the shard channels that the client recently used on a cluster node.
 
     When the connection ends, the subscriber forgets its channels, because their hash slots may have
-    moved to another node. Waiters add their channels again each time they poll.
+    moved to another node. Each waiter resubscribes to its channel the next time it polls.
 
     Args:
         on_lost: Called when the connection ends, to report that notifications may have been lost.
@@ -85,9 +85,9 @@ class ShardSubscriber(Subscriber):
         if channel in self._wanted:
             self._wanted[channel] = self._wanted.pop(channel)
             return
-        # If the client has just unsubscribed from this channel, do not resubscribe until the server
-        # confirms that. The confirmation looks the same as the message that the server sends when
-        # it drops a subscription, so the client would think that the new subscription was dropped.
+        # The server sends the same message to confirm an unsubscribe request and to report that it
+        # dropped a subscription. If a confirmation is still pending, do not resubscribe yet, or the
+        # client would mistake that confirmation for the loss of the new subscription.
         if channel in self._leaving or clock.now() < self._retry_at:
             return
         if len(self._wanted) >= MAX_CHANNELS:

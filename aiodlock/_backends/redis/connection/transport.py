@@ -22,10 +22,13 @@ _IO_METHODS: Final = ("send_packed_command", "read_response")
 
 
 def get_raw_transport(connection: Connection) -> asyncio.Transport | None:
-    """Return the asyncio transport of `connection`, or None if I/O must go through redis-py."""
-    # Using the transport directly bypasses redis-py's I/O methods, so return None if the class of
-    # `connection` overrides them. Also return None if the class lacks them, which happens when a
-    # tracing library has wrapped the connection in a proxy object.
+    """Return the asyncio transport of `connection`, or None if it cannot be used directly.
+
+    For example, it cannot be used directly if a tracing library has wrapped the connection.
+    """
+    # A subclass may override redis-py's I/O methods, or a tracing library may wrap the connection
+    # in a proxy object. Using the transport directly would bypass that custom code, so return None
+    # unless the connection's class has the same I/O methods as `Connection`.
     connection_class = type(connection)
     is_unpatched = all(
         getattr(connection_class, name, None) is getattr(Connection, name) for name in _IO_METHODS

@@ -38,7 +38,7 @@ _SLOWLOG_WINDOW_S: Final = 3600.0
 _MIN_PUBSUB_BUFFER_BYTES: Final = 1 << 20
 _CLUSTER_SLOTS: Final = 16384
 
-# Maps each command to the topics that cannot be checked if that command is unavailable.
+# Maps each Redis command to a description of the checks that are skipped if it is unavailable.
 _PROBE_PURPOSES: Final = {
     "INFO": "memory, persistence, replicas, connections",
     "CONFIG GET": "fsync policy, min-replicas-to-write, limits and timeouts",

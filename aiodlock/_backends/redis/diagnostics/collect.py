@@ -62,8 +62,8 @@ _CONFIG_PARAMETERS: Final = (
 async def collect_facts(url: RedisUrl, config: DiagnosticsConfig) -> ServerFacts:
     """Collect and return information about the server at `url`.
 
-    Errors are recorded in the result instead of raised. This takes at most `PROBE_TIMEOUT_S` plus
-    one request timeout, unless the URL sets a connect timeout.
+    Errors are recorded in the result instead of raised. The call takes at most `PROBE_TIMEOUT_S`
+    plus one request timeout. If the URL sets a connect timeout, extra time is allowed to connect.
     """
     facts = ServerFacts(url.address)
     probe = ProbeConnection(url, config, facts)
@@ -215,7 +215,8 @@ async def _collect_sentinel_count(probe: ProbeConnection) -> None:
 async def _collect_grace(probe: ProbeConnection) -> None:
     if probe.facts.is_clustered:
         return
-    # Ignore errors. The permission check already reports a server that cannot run scripts.
+    # If the server refuses to run this script, `reply` is an error. Ignore it, because the
+    # permission check already reports that problem.
     key = build_marker_key(probe.config.prefix)
     (reply,) = await probe.execute_many(("EVAL", INSPECT_GRACE.source, 1, key))
     if isinstance(reply, list) and reply[0]:

@@ -23,8 +23,8 @@ from .facts import ServerFacts, format_server_error
 PROBE_TIMEOUT_S: Final = 15.0
 """The time limit for checking one server.
 
-No command is started after this time. A command that is already running can exceed the limit by up
-to `request_timeout`. If the URL sets a connect timeout, `ProbeConnection` increases both this limit
+No command is started after this time. A command that is already running may continue for up to
+`request_timeout`. If the URL sets a connect timeout, `ProbeConnection` increases both this limit
 and the timeout of each command, to allow time for connecting.
 """
 # The checks open one connection to test the login, one for commands and one for Pub/Sub.
@@ -69,10 +69,10 @@ class ProbeConnection:
     async def log_in(self) -> None:
         """Check that a lock client could log in, then open the connection for the diagnostics.
 
-        The URL may contain a password even though the server does not require one. Such a server
-        accepts the login over the RESP3 protocol, but rejects it over RESP2, which the diagnostic
-        connection always uses. So if only the diagnostic connection fails to log in, this method
-        reconnects without credentials.
+        A server that requires no password ignores one sent over the RESP3 protocol, but rejects one
+        sent over RESP2. The diagnostic connection always uses RESP2, so an unnecessary password in
+        the URL can make its login fail even though the lock client's login succeeded. In that case,
+        this method reconnects without credentials.
         """
         lock_redis = self._url.create_node_client()
         _set_timeouts(lock_redis, self.reply_timeout)

@@ -75,7 +75,7 @@ class ServerFacts:
 
     Attributes:
         address: The server's URL without credentials.
-        failure: The finding ID and the error message, if an error stopped the checks.
+        failure: The reason (such as "unreachable") and error message, if the checks had to stop.
         info: The `INFO` fields, or a few fields from `HELLO` if `INFO` was denied.
         config: The settings that affect locks, from `CONFIG GET`.
         cluster: The `CLUSTER INFO` fields, for a cluster node.

@@ -136,7 +136,7 @@ async def _record_invalid_values(
         if value and tokens.parse_lock_value(value) is None:
             result.foreign.append(key)
     for key, value in (await _read_values(probe, counters)).items():
-        # An empty value is not an error, because the counter may have expired since the scan.
+        # A counter that has expired since the scan is read as an empty string. Do not report it.
         if value and not (re.fullmatch("[0-9]{1,16}", value) and int(value) < _COUNTER_LIMIT):
             result.invalid_counters.append(key)
 

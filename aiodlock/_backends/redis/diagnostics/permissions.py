@@ -24,9 +24,8 @@ if TYPE_CHECKING:
 
 _INSPECT_SCRIPT: Final = LuaScript("inspect")
 _INSPECT_SHA: Final = compute_sha1(_INSPECT_SCRIPT.source)
-# The server checks permissions for every key that is passed to a script, even if the script does
-# not use the key. The inspect script never reads the fencing counter, but passing the counter's key
-# still tests whether the Redis user may access it.
+# Pass the fencing counter's key to test whether the Redis user may access it. The inspect script
+# never reads the counter, but the server checks permissions for every key passed to a script.
 _INSPECT_ARGS: Final = ("6", "key", "counter", *["key"] * 4, "0")
 # Each cluster node serves only some keys, so the check tries this many random keys to find one that
 # the node serves. The number is large enough for a cluster of typical size.
@@ -63,8 +62,9 @@ async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
     """Test the user's permissions and try a write, and record the results in `probe.facts`.
 
     Returns:
-        The command that the caller should use to measure latency. The command runs the read-only
-        `inspect` script if possible. Otherwise, the command is PING.
+        The command that the caller should use to measure latency. This is normally an EVALSHA of
+        the read-only `inspect` script. It is PING if the user is not allowed to run that script, or
+        if the test key belongs to another cluster node.
     """
     facts = probe.facts
     keys, is_local = await _pick_probe_keys(probe)
@@ -104,7 +104,7 @@ async def _pick_probe_keys(probe: ProbeConnection) -> tuple[LockKeys, bool]:
 def _find_denied_rules(
     commands: list[tuple[str, ...]], replies: list[Any], prefix: str
 ) -> dict[str, str]:
-    """Map each ACL rule that the user lacks to the error message that the server returned."""
+    """Return a dict that maps each missing ACL rule to the server's error message."""
     denied = {}
     for command, reply in zip(commands, replies, strict=True):
         if not isinstance(reply, Exception):
@@ -129,7 +129,7 @@ def _record_failed_commands(
 ) -> None:
     """Record the commands that fail for a reason other than missing permissions.
 
-    For example, a proxy may not support them.
+    For example, a command can fail because a proxy does not support it.
     """
     failed: dict[str, list[str]] = {}
     for command, reply in zip(commands, replies, strict=True):

@@ -64,8 +64,8 @@ async def _collect_primaries(url: RedisUrl, config: DiagnosticsConfig) -> list[S
     except CLIENT_ERRORS as error:
         if url.topology == "sentinel":
             return [ServerFacts(url.address, classify_error(error, has_responded=False))]
-        # The cluster's primaries could not be looked up. Check the nodes that are listed in the URL
-        # instead, because the results usually show what is wrong.
+        # The lookup of the cluster's primaries failed. Run the checks on the nodes listed in the
+        # URL instead, which usually reveals why the lookup failed.
         nodes = await asyncio.gather(
             *(collect_facts(url.for_node(node), config) for node in url.endpoints)
         )

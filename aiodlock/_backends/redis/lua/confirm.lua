@@ -1,9 +1,10 @@
 -- Extend a lock on one node of a quorum, and store the fencing token that the quorum agreed on.
 --
 -- Each node generates its own fencing tokens, so the nodes can return different tokens for one
--- acquisition. Storing the agreed token on a majority of the nodes ensures that the next holder
--- gets a larger token, because any two majorities share a node. This script never shortens the
--- lock's TTL.
+-- acquisition. The client therefore stores the agreed token on a majority of the nodes. The next
+-- holder also needs a majority, so it reaches at least one of these nodes and gets a larger token.
+--
+-- This script never shortens the lock's TTL.
 --
 -- KEYS[1]  lock (string)
 -- KEYS[2]  fence (string)

@@ -1,7 +1,7 @@
 -- Functions for the fencing counter in KEYS[2], which stores the last fencing token that was issued
 -- to any lock in the hash slot. This file is not a standalone script: other scripts include it.
 
--- Return the last fencing token, 0 if the counter does not exist, or nil if the counter is invalid.
+-- Return the last fencing token. Return 0 if the counter does not exist, or nil if it is invalid.
 --
 -- A valid counter is an integer below 9 * 10^15. This limit is just under 2^53, above which Lua
 -- numbers lose precision and tokens could repeat. Tokens are based on the server's Unix time in

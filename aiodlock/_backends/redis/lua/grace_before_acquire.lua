@@ -12,9 +12,9 @@ do
   -- the result without acquiring the lock.
   if grace_left_ms > 0
     and not (string.sub(KEYS[5] or '', -7) == ':result' and redis.call('EXISTS', KEYS[5]) == 1) then
-    -- The queue may still contain waiters from before the grace period. A release could grant the
-    -- lock to one of them before a holder whose lease the server lost has restored that lease.
-    -- Delete the queue to prevent this.
+    -- Holders need the grace period to restore any leases that the server lost. The queue may still
+    -- contain earlier waiters, so delete it. Otherwise, a release could grant the lock to one of
+    -- those waiters before the holder has restored its lease.
     redis.call('DEL', KEYS[3])
     return redis.error_reply(string.format('GRACEPERIOD %.0f', grace_left_ms))
   end

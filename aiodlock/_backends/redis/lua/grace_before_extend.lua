@@ -1,6 +1,5 @@
--- Refuse to extend a lease while clients may still accept replies from the previous primary. With
--- the `failover_grace` option, the client puts this code in front of extend.lua and
--- shared_extend.lua.
+-- Refuse to extend a lease just after a failover. With the `failover_grace` option, the client puts
+-- this code in front of the main script, which is extend.lua or shared_extend.lua.
 --
 -- Just after a Sentinel failover, some clients may still be using the previous primary, which does
 -- not see extensions made on this server. The lease could expire on the previous primary, and one

@@ -1,5 +1,6 @@
--- Prevent a hand-off during a grace period. With the `failover_grace` option, the client puts this
--- code in front of release.lua and shared_release.lua.
+-- During a grace period, stop a release from handing the lock off to the next waiter. With the
+-- `failover_grace` option, the client prepends this code to the main script, which is release.lua
+-- or shared_release.lua.
 --
 -- A hand-off issues a fencing token that is based on the server's clock. If that clock is behind
 -- the previous primary's, the token could be lower than one that the previous primary issued. This

@@ -2,8 +2,8 @@
 --
 -- KEYS[1]  marker (string) that stores the state of `failover_grace`, see grace_marker.lua
 --
--- Returns {failover_grace in ms, remaining ms of the grace period}. Both are 0 if there is no
--- marker.
+-- Returns {value of `failover_grace`, time left in the current grace period}, both in ms. Returns
+-- {0, 0} if there is no marker.
 
 -- include grace_marker
 
@@ -11,9 +11,8 @@ local marker_id, epoch, grace_ms = parse_marker(redis.call('GET', KEYS[1]))
 if not marker_id then
   return {0, 0}
 end
--- If the replication ID has changed, the server has restarted or was promoted since the marker was
--- written. A new grace period is due, but it does not start until the next lock request. Report the
--- whole period as remaining.
+-- A changed replication ID means that a restart or failover happened after the marker was written.
+-- The next lock request will start a new grace period, so report the whole period as remaining.
 if marker_id ~= (read_replication_id() or marker_id) then
   return {grace_ms, grace_ms + (epoch == '' and 0 or SENTINEL_WINDOW_MS)}
 end

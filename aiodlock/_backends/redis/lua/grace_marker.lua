@@ -25,7 +25,8 @@ local function read_replication_id()
   return last and string.sub(info, last + 1, last + 40)
 end
 
--- Return the replication ID, the epoch and the grace period in ms, or nil if there is no marker.
+-- Split the value of the marker key into the replication ID, the Sentinel epoch and the grace
+-- period in ms. Return nil if the value is missing or malformed.
 local function parse_marker(marker)
   local replication_id, epoch, grace_ms = string.match(marker or '', '^(%x+):(%d*):(%d+):%d+$')
   return replication_id, epoch, tonumber(grace_ms)

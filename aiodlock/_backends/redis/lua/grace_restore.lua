@@ -43,15 +43,15 @@ end
 local fencing_str = string.match(ARGV[2], '%d+$')
 local stored_fencing_str = type(value) == 'string' and string.match(value, ':%d+/(%d+)$')
 if value and not (stored_fencing_str and tonumber(stored_fencing_str) < tonumber(fencing_str)) then
-  -- The {0} reply below makes the client report the lease as lost. Mark the lease as revoked, so
-  -- that a delayed request cannot restore it afterwards.
+  -- When the client receives {0}, it reports the lease as lost. Another restore request may still
+  -- be in transit, so mark the lease as revoked to keep that request from succeeding.
   redis.call('SET', KEYS[5], '', 'PX', string.format('%.0f', grace_left_ms))
   return {0}
 end
 
--- A new fencing token is the server's time or the counter plus one, whichever is larger. This
--- server's clock may be behind the previous primary's, so raise the counter to the restored lease's
--- token to ensure that the next holder gets a larger one.
+-- A new fencing token is the server's time or the fencing counter plus one, whichever is larger.
+-- If this server's clock is behind the previous primary's, the next holder could get a smaller
+-- token than the restored lease has. To prevent that, raise the counter to the restored token.
 local last_fencing_token = read_counter()
 if last_fencing_token and last_fencing_token < tonumber(fencing_str) then
   write_counter(fencing_str)

@@ -18,8 +18,9 @@ local marker_key = table.remove(KEYS, 1)
 local client_grace_ms = tonumber(table.remove(ARGV))
 local client_epoch = table.remove(ARGV)
 
--- A server gets a new replication ID when it becomes the primary. REPLICAOF can demote and promote
--- a server without closing its connections, so check the ID in every call, not once per connection.
+-- A server gets a new replication ID when it becomes the primary, so a changed ID reveals a
+-- failover. Check the ID in every call, because a connection can stay open while REPLICAOF demotes
+-- the server and promotes it again.
 local replication_id = read_replication_id()
 if not replication_id then
   return redis.error_reply('NOIDENTITY INFO replication is not available')

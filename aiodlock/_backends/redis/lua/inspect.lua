@@ -1,7 +1,8 @@
 -- Return a snapshot of a lock of any type. Read-only.
 --
--- KEYS[1..5]  lock, fence, queue, alive and grants, as in shared_acquire.lua. The fencing
---             counter is not read, because its value may be the token of another lock.
+-- KEYS[1..5]  lock, fence, queue, alive and grants, as in shared_acquire.lua. The script does not
+--             read `fence`. Many locks share that counter, so it does not tell which fencing token
+--             this lock issued last.
 -- KEYS[6]     result (string), as in store_result.lua
 -- ARGV[1]     1 to list the first 100 waiters, else 0
 --
@@ -11,8 +12,8 @@
 --   3. Redis type of the lock key if it holds something other than a lock, else ""
 --   4. number of waiters
 --   5. number of holders listed below, at most 200
---   6. fencing token of the run whose `once` result is cached, or nil
---   7. remaining ms of that result (0 if there is none)
+--   6. fencing token of the `once` call whose result is cached, or nil if no result is cached
+--   7. ms until the cached result expires, or 0 if no result is cached
 -- Then three items per holder, in order of expiry:
 --   - "<owner token>/<fencing token>", or the lock value that another library wrote
 --   - remaining ms (-1 if no TTL)

@@ -5,7 +5,7 @@
 -- permissions could acquire a lock and then be unable to extend it, hand it off or release it.
 --
 -- KEYS[1]  an unused key in the same slot as the lock
--- ARGV[1]  the caller's own channel
+-- ARGV[1]  the Pub/Sub channel on which the client receives notifications
 --
 -- Returns {""}, or {error message} if PUBLISH is denied. Any other denied command raises an error.
 

@@ -63,9 +63,9 @@ if ARGV[2] == '1' then
     redis.call('PEXPIRE', KEYS[4], 60000)
   end
 end
--- Stop here if another owner holds the lock or the lock key has the wrong type. If the lock is
--- free, continue: the caller may have been the first waiter in the queue. Now that the caller has
--- left the queue, the lock must be handed off to the next waiter.
+-- Stop here if another owner holds the lock or the lock key has the wrong type. Do not stop if the
+-- lock is free. The caller may be a waiter that has just left the front of the queue, in which case
+-- the next waiter should get the lock.
 if not is_owned and (value or type_error) then
   return type_error or {0, value}
 end
@@ -77,8 +77,9 @@ local last_fencing_token = read_counter()
 -- Hand the lock off to the first waiter that has not expired. A long script would block the server,
 -- so check at most 50 waiters.
 --
--- A waiter normally expires within 6000 ms. Its stored deadline can be later if the server's clock
--- was set back, or missing if Redis evicted the key. In both cases, use 6000 ms from now instead.
+-- A waiter's deadline, stored in KEYS[4], is normally at most 6000 ms away. It can be further away
+-- if the server's clock was set back, or missing if Redis evicted KEYS[4]. In both cases, use a
+-- deadline of 6000 ms from now.
 for _ = 1, 50 do
   local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]
   -- If the fencing counter holds invalid data, no fencing token can be issued, so leave the lock
@@ -99,9 +100,8 @@ for _ = 1, 50 do
     local fencing_str = string.format('%.0f', math.max(last_fencing_token + 1, now_us))
     write_counter(fencing_str)
     value = head .. '/' .. fencing_str
-    -- The waiter may have crashed, and a crashed waiter must not hold the lock for long. Make the
-    -- lock expire when the waiter's queue entry would have expired. A waiter that is still running
-    -- sets the full TTL when it next runs acquire.lua.
+    -- The waiter may have crashed, so grant it the lock for only the time that was left on its
+    -- queue entry. If the waiter is alive, its next call to acquire.lua sets the full TTL.
     redis.call('SET', KEYS[1], value, 'PX', string.format('%.0f', deadline_ms - now_ms))
     if string.match(head, '^[^:]*:([^:]*)') ~= ARGV[4] then
       publish(ARGV[3], head)

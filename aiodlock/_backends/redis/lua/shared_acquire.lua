@@ -134,9 +134,9 @@ if first_waiter and not own_fencing_str and not is_truncated
 end
 
 -- The `alive` set (KEYS[4]) stores expiry times for waiters and for tombstones, which mark released
--- acquisitions. To keep the set from growing forever, check up to 50 expired entries and remove
--- those that are not in the queue (KEYS[3]). An expired waiter that is still in the queue may just
--- be slow, so it is kept until it reaches the front.
+-- acquisitions. Remove up to 50 expired entries, so that the set does not grow forever. Keep the
+-- entries of waiters that are still in the queue (KEYS[3]), because they may just be late to poll.
+-- Such a waiter is removed only when it reaches the front of the queue.
 for _, member in ipairs(redis.call('ZRANGEBYSCORE', KEYS[4], '-inf', now_ms, 'LIMIT', 0, 50)) do
   if not redis.call('ZSCORE', KEYS[3], member) then
     redis.call('ZREM', KEYS[4], member)

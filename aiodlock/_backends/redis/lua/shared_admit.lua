@@ -67,15 +67,15 @@ local function recompute_limit()
   end
 end
 
--- Holders of a semaphore may disagree about its number of permits, and the lowest number applies.
--- Reading every holder to find the lowest number is slow if there are many holders. A semaphore
--- with more than 10 holders therefore caches which holder has the lowest number. The cache is an
--- entry in the sorted set KEYS[5], and consists of "<" followed by that holder's owner token.
+-- Each holder of a semaphore specifies a permit limit. If the limits differ, the lowest applies.
+-- Finding it means reading every holder, which is slow if there are many. With more than 10
+-- holders, the script therefore caches which holder has the lowest limit. The cache is an entry in
+-- the sorted set KEYS[5], and consists of "<" followed by that holder's owner token.
 --
--- The cache entry can become outdated, for example if another version of this script adds a holder
--- but does not update the entry. To detect this, the entry's score records the latest fencing token
--- at the time of writing. (The score is negated so that the entry sorts first.) If any holder has a
--- larger fencing token, that holder was added later, so the script ignores the entry.
+-- The entry can become outdated, for example if another version of this script adds a holder
+-- without updating it. To detect this, the script stores the latest fencing token as the entry's
+-- score (negated, so that the entry sorts first). If any holder has a larger fencing token, that
+-- holder was added after the entry was written, so the script ignores the entry.
 local cache_entry = is_semaphore and holder_count > 10
   and redis.call('ZRANGE', KEYS[5], 0, 0, 'WITHSCORES') or {}
 local uses_cache = cache_entry[1] and tonumber(cache_entry[2]) < 0
@@ -133,11 +133,11 @@ local function set_waiter_deadline(member, deadline_ms)
   end
 end
 
--- Return the time in ms at which the waiter's queue entry expires.
+-- Return the waiter's deadline, which is the time in ms at which its queue entry expires.
 --
--- The stored deadline is normally at most 6000 ms from now, but it can be later if the server's
--- clock was set back. In that case, reset it to 6000 ms from now. The deadline can also be missing,
--- if Redis evicted its key. Treat a missing deadline as 6001 ms from now, so that it is reset too.
+-- A queue entry lasts at most 6000 ms. If the stored deadline is further away than that (the
+-- server's clock was set back) or is missing (Redis evicted the key), reset it to 6000 ms from now.
+-- The default of 6001 below makes a missing deadline trigger the reset.
 local function get_waiter_deadline(member)
   local deadline_ms = tonumber(redis.call('ZSCORE', KEYS[4], member) or now_ms + 6001)
   if deadline_ms > now_ms + 6000 then

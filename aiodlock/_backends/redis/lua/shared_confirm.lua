@@ -22,8 +22,8 @@ local time = redis.call('TIME')
 local now_ms = time[1] * 1000 + math.floor(time[2] / 1000)
 
 if not expires_at_ms or tonumber(expires_at_ms) <= now_ms or not stored_fencing_str then
-  -- The caller has no lease on this node, so the client will not send a release request here.
-  -- Remove the caller's entries from `grants` now, because no release will remove them later.
+  -- The caller has no lease on this node, so it will never ask this node to release one. Remove the
+  -- caller's leftover entries from the `grants` sorted set now.
   redis.call('ZREM', KEYS[3], ARGV[1], '+' .. ARGV[1])
   return {0}
 end
@@ -33,9 +33,9 @@ end
 -- that the lease can be extended even if the server is out of memory.
 redis.call('ZREM', KEYS[1], '')
 if ARGV[3] ~= '0' then
-  -- Fencing tokens must never decrease, so overwrite the counter only if the quorum's token is
-  -- larger. If the counter holds invalid data, leave it unchanged and still extend the lease. That
-  -- is safe because this node issues no new tokens until the counter is repaired.
+  -- Fencing tokens must never decrease, so store the agreed token only if it is larger than this
+  -- node's counter. If the counter holds invalid data, extend the lease without storing the token.
+  -- That is safe because this node issues no new tokens until the counter is repaired.
   local last_fencing_token = read_counter()
   if last_fencing_token and last_fencing_token < tonumber(ARGV[3]) then
     write_counter(ARGV[3])

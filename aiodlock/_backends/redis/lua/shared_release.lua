@@ -18,7 +18,7 @@
 
 local token, channel_prefix, own_client_id = ARGV[1], ARGV[3], ARGV[4]
 
--- Fast path: a plain release with no waiters.
+-- Fast path: nobody is waiting, and the caller wants neither a tombstone nor a downgrade.
 if ARGV[2] == '0' and redis.call('EXISTS', KEYS[3], KEYS[4]) == 0 then
   local removed = redis.call('ZREM', KEYS[1], token)
   redis.pcall('ZREM', KEYS[5], token, '+' .. token)

@@ -11,10 +11,10 @@ generates its own fencing token. If fencing is enabled, the client picks the lar
 and writes it to a majority of the nodes in a second round. The next holder's majority includes at
 least one of those nodes, so the next holder gets a larger token.
 
-If the client extends a lease and a majority of the nodes still have it, the client restores the
-lease on the nodes that lost it (see `_restore_lease_on_nodes`). The client never does this before
-a majority has confirmed the lease, because another client may have acquired the lock in the
-meantime.
+When the client extends a lease, it may find that some nodes have lost the lease. The client
+restores the lease on those nodes, but only after a majority of the nodes have confirmed the
+extension (see `_restore_lease_on_nodes`). Without that confirmation, the lock might already belong
+to another client.
 
 A slow or unresponsive node is sent only one request at a time, and does not delay the requests to
 the other nodes (see `QuorumNode`).
@@ -89,7 +89,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
 
     Args:
         nodes: Maps each node's display name to a function that creates its connection router.
-        servers: The same nodes, in the form needed for listing locks and running diagnostics.
+        servers: A `RedisServer` for each node, used to list locks and run diagnostics.
         fencing: Whether to issue increasing fencing tokens. This adds a second round of requests to
             each acquisition.
     """
@@ -270,8 +270,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         round_: VotingRound[ReleaseResult] = VotingRound(len(self._nodes), timeout)
         for index, node_state in enumerate(contender.node_states):
             node_state.cancel_acquire()
-            # Also send a release to a node that has an unanswered acquire request. That request may
-            # still arrive, and the release leaves a marker (a tombstone) that rejects it.
+            # If a node has not answered an acquire request, the request may still be in transit.
+            # Send that node a release too. The release leaves a marker on the node, which makes the
+            # node reject the acquire request if it arrives later.
             if (
                 node_state.needs_release
                 or self._context.get_or_create_state(node_state.acquisition).pending_connection_ids
@@ -303,8 +304,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     ) -> NotOwned | None:
         """Downgrade a write lock to a read lock on a majority of the nodes.
 
-        Other readers may acquire the lock before this method returns, because they can form a
-        majority from the nodes where the lock is free or already downgraded.
+        A node accepts other readers if its copy of the lock is free or already downgraded. Once
+        that is true of a majority, readers can acquire the lock, even before this method returns.
         """
         contender = acquisition.get_backend_state()
         for node_state in contender.node_states:
@@ -364,7 +365,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
         """Diagnose all nodes concurrently, which takes at most 15 s plus one request timeout.
 
-        If a node is too slow to finish in that time, return the results collected so far. The
+        If a node's checks do not finish in that time, return the results collected so far. The
         `timeout` argument is ignored, because raising a timeout error would lose those results.
         """
         from ..diagnostics.runner import diagnose
@@ -409,8 +410,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     ) -> None:
         """Handle one node's reply to an acquire request.
 
-        The reply counts as the node's vote in `round_`. If the client already holds the lock and is
-        only restoring it on this node, there is no vote and `round_` is None.
+        The reply counts as the node's vote in `round_`. `round_` is None if the client already
+        holds the lock and sent the request only to restore the lock's key on this node.
         """
         node_state = contender.node_states[index]
         if isinstance(reply, list) and reply[0] >= 0:
@@ -506,8 +507,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     def _send_fencing_token_to_late_node(self, contender: QuorumContender, index: int) -> None:
         """Send the quorum's fencing token to a node that granted the lock after voting ended.
 
-        This replaces the fencing token that the node generated itself. The node can then count
-        toward the majority when the lease is extended.
+        The node generated its own fencing token when it granted the lock. This request replaces
+        that token, so that the node stores the same token as the rest of the quorum.
         """
         node_state, node = contender.node_states[index], self._nodes[index]
         if node_state.needs_release and contender.fencing_token and not contender.is_released:

@@ -46,8 +46,8 @@ class NodeAcquisitionState:
     def cancel_acquire(self) -> None:
         """Cancel the acquire request, so that it is not sent after the lock has been released.
 
-        A request that was already sent may still reach the server. However, the client will not
-        resend it, as it normally does after a NOSCRIPT error.
+        A request that was already sent may still reach the server. If the server replies with a
+        NOSCRIPT error, which normally causes a retry, the cancelled request is not sent again.
         """
         if self.is_acquire_unsent:
             self.needs_release = False

@@ -57,9 +57,9 @@ class QuorumNode:
             channel=channel,
             request_timeout=request_timeout,
             on_publish_denied=noop,  # Redlock sends no notifications, so it does not need PUBLISH.
-            # Before the first acquisition, the executor checks the Redis user's permissions. It
-            # normally retries the check if the node is read-only or out of memory. Redlock can
-            # acquire the lock on the other nodes instead, so do not retry the check.
+            # Before the first acquisition, the executor checks the Redis user's permissions. By
+            # default, it retries the check after a transient error, such as "out of memory".
+            # Redlock needs only a majority of the nodes, so do not wait for this node to recover.
             probe_once=True,
         )
         # The start time and future of each unanswered request, oldest first.
@@ -79,7 +79,8 @@ class QuorumNode:
         """Whether the node is unresponsive or has failed recently."""
         now = self._loop.time()
         if self._failure_count:
-            # After a failure, send only one request at a time until the node has recovered.
+            # After a failure, skip the node until its retry time. Then send it only one request at
+            # a time until it has recovered.
             return now < self._retry_at or bool(self._pending)
         for requested_at, _ in self._pending.values():
             return now - max(requested_at, self._last_reply_at) > _UNRESPONSIVE_AFTER_S
@@ -177,7 +178,8 @@ class QuorumNode:
             # The request timed out in less than `_UNRESPONSIVE_AFTER_S`, because the caller's
             # timeout was very short. That does not show that the node is unhealthy.
             return
-        # Count several requests that fail at about the same time as one failure.
+        # One outage can make many requests fail at once. Count only the first failure, and ignore
+        # the others until the retry delay has passed.
         if now >= self._retry_at:
             self._failure_count += 1
             delay = clock.compute_backoff(

@@ -71,8 +71,8 @@ class VotingRound(Generic[_T]):
     """Collects votes until a majority agrees, a majority is impossible, or the time is up.
 
     Suppose that a majority of the nodes has replied after `t` seconds, but their votes are split.
-    The remaining nodes then get a grace period of at most `t + _GRACE_S` seconds to reply. Without
-    this limit, one hung node would make such a round last for the full `timeout`.
+    To keep a hung node from using up the full `timeout`, the round waits at most another
+    `t + _GRACE_S` seconds for the remaining nodes. This wait is called the grace period.
 
     Args:
         node_count: The number of nodes in the quorum.
@@ -90,7 +90,7 @@ class VotingRound(Generic[_T]):
         self._wait_for_all = wait_for_all
         self._loop = asyncio.get_running_loop()
         self._started_at = self._loop.time()
-        # Keep the deadline in an attribute, because uvloop's timer handles do not always expose it.
+        # Store the deadline, because with uvloop it cannot always be read back from `_timer`.
         self._deadline = self._started_at + timeout
         self._timer = self._loop.call_at(self._deadline, self._on_timer)
         self._has_stall_grace = True
@@ -145,8 +145,9 @@ class VotingRound(Generic[_T]):
     def _on_timer(self) -> None:
         now = self._loop.time()
         if self._has_stall_grace and now - self._deadline > _LOOP_STALL_S:
-            # The event loop was blocked, so allow extra time to read the replies. Do this only
-            # once, so that the round still times out if the loop is constantly overloaded.
+            # The timer fired late, so the event loop was blocked and replies may still be unread.
+            # Extend the deadline to read them. Do this only once, so that the vote still times out
+            # if the loop is constantly overloaded.
             self._has_stall_grace = False
             self._deadline = now + _LOOP_STALL_S
             self._timer = self._loop.call_at(self._deadline, self._on_timer)
