@@ -99,7 +99,7 @@ CRITERIA: Final = {
         "waiters-100000", "evalsha", target=5
     ),
     **{
-        f"{burst.title}: previously held leases lost": Threshold(
+        f"{burst.title}: leases lost during the burst": Threshold(
             burst.name, "lost", limit=0, client=burst.clients[0]
         )
         for burst in BURSTS
