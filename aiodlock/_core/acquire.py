@@ -618,7 +618,7 @@ class QueuedAcquireLoop(AcquireLoop):
     def _on_first_refusal(self, refused: Refused) -> None:
         super()._on_first_refusal(refused)
         if self._options.retry is None:
-            self._backend.subscribe(self.acquisition.token)
+            self._backend.subscribe(self.acquisition.token, self.acquisition.name)
 
     def _compute_delay(self) -> float:
         """Return the delay before the next poll, in seconds. A notification ends the wait early."""

@@ -597,8 +597,8 @@ class SupportsQueue(Backend[StateT]):
         """Wake `waiter` whenever a notification arrives for the owner token `token`."""
 
     @abstractmethod
-    def subscribe(self, token: str) -> None:
-        """Subscribe to notifications, and stay subscribed until `remove_waiter(token)`."""
+    def subscribe(self, token: str, name: str) -> None:
+        """Subscribe to notifications for the lock `name`, until `remove_waiter(token)`."""
 
 
 class SupportsDowngrade(Backend[StateT]):

@@ -132,7 +132,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
     def add_waiter(self, token: str, waiter: Waiter) -> None:
         self._waiters[token] = waiter
 
-    def subscribe(self, token: str) -> None:
+    def subscribe(self, token: str, name: str) -> None:
         """Do nothing, because `acquire()` has already started the etcd watch."""
 
     def remove_waiter(self, token: str) -> None:

@@ -352,7 +352,7 @@ class PostgresBackend(
     def add_waiter(self, token: str, waiter: Waiter) -> None:
         self._waiters[token] = waiter
 
-    def subscribe(self, token: str) -> None:
+    def subscribe(self, token: str, name: str) -> None:
         if self._batcher.wants_subscription:
             return
         self._batcher.wants_subscription = True

@@ -208,8 +208,10 @@ class RedisBackend(
                 acquisition.needs_release = bool(
                     acquisition.get_backend_state().pending_connection_ids
                 )
-            elif not self._router.has_one_primary:
-                self._subscribe_to_shard_channel(token, call.key)
+            elif token in self._subscribed_tokens:
+                # The lock's hash slot may have moved to another node, so subscribe there too. Do
+                # not evict another channel, or waiters would evict each other's on every poll.
+                self._subscribe_to_shard_channel(call.key, evict=False)
         elif reply[3] and token in self._waiters and token not in self._notified_tokens:
             # The server had already passed the lock to this waiter, but no notification arrived.
             # Check whether the Pub/Sub connection has failed silently.
@@ -218,14 +220,17 @@ class RedisBackend(
                 subscriber.check_health()
         return result
 
-    def _subscribe_to_shard_channel(self, token: str, key: str) -> None:
-        """Subscribe to the sharded Pub/Sub channel of the lock whose key is `key`.
+    def _subscribe_to_shard_channel(self, key: str, *, evict: bool) -> None:
+        """Subscribe to a lock's sharded Pub/Sub channel. Does nothing except on Redis Cluster.
 
-        The lock's hash slot can move to another node while a task waits. This method is therefore
-        called after each unsuccessful attempt, and subscribes on the node that now owns the slot.
+        Args:
+            key: The lock's key.
+            evict: Whether to drop the least recently used channel if the client already subscribes
+                to the maximum number of channels on the lock's node.
         """
-        node = self._router.get_node_name(key)
-        if not node or token not in self._waiters or self._is_closed:
+        if self._router.has_one_primary or self._is_closed:
+            return
+        if not (node := self._router.get_node_name(key)):
             return
         if node not in self._shard_subscribers:
             self._shard_subscribers[node] = ShardSubscriber(
@@ -235,14 +240,8 @@ class RedisBackend(
                 on_message=self._wake_waiter,
                 on_lost=self._wake_all_waiters,
             )
-        # The client subscribes to a limited number of channels on each node. Once the limit is
-        # reached, adding a channel means evicting another. Waiters try to subscribe on every poll,
-        # so they could keep evicting each other's channels. To prevent that, only a waiter's first
-        # attempt may evict a channel.
-        self._shard_subscribers[node].add(
-            build_shard_channel(self._prefix, self._client_id, key),
-            evict=token not in self._subscribed_tokens,
-        )
+        channel = build_shard_channel(self._prefix, self._client_id, key)
+        self._shard_subscribers[node].add(channel, evict=evict)
 
     async def extend(
         self, leases: Sequence[LeaseRef[AcquisitionState]], *, ttl_ms: int, timeout: float
@@ -386,8 +385,9 @@ class RedisBackend(
     def add_waiter(self, token: str, waiter: Waiter) -> None:
         self._waiters[token] = waiter
 
-    def subscribe(self, token: str) -> None:
+    def subscribe(self, token: str, name: str) -> None:
         self._subscribed_tokens.add(token)
+        self._subscribe_to_shard_channel(self.get_storage_key(name), evict=True)
         self._subscriber.start()
 
     def remove_waiter(self, token: str) -> None:

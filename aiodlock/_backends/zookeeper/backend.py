@@ -224,7 +224,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
     def add_waiter(self, token: str, waiter: Waiter) -> None:
         self._waiters[token] = waiter
 
-    def subscribe(self, token: str) -> None:
+    def subscribe(self, token: str, name: str) -> None:
         """Do nothing, because `acquire()` already sets a ZooKeeper watch for the waiter."""
 
     def remove_waiter(self, token: str) -> None:

@@ -13,7 +13,7 @@ import pytest
 from redis.asyncio import RedisCluster
 from redis.asyncio.cluster import ClusterNode
 
-from aiodlock import Lease, Lock, LockClient, NotAllowedError, ServerUnreachable
+from aiodlock import Backoff, Lease, Lock, LockClient, NotAllowedError, ServerUnreachable
 from aiodlock.testing import LockServer, lock_server
 from tests.support.compat import REQUIRES_CLUSTER_SUPPORT, ROUND_ROBIN
 from tests.support.holders import has_subscription
@@ -530,6 +530,32 @@ async def test_notification_is_broadcast_without_sharded_permissions(
                 await wait_until(count_subscriptions)
                 await asyncio.sleep(0.1)  # Give a wrongly repeated subscription time to arrive.
     assert await count_subscriptions() == 1
+
+
+async def test_polling_waiter_does_not_subscribe_to_a_shard_channel(cluster: LocalCluster) -> None:
+    """A waiter with a `retry` policy must not take a channel from waiters that need one."""
+    owners = await cluster.get_slot_owners()
+    polled, notified = (cluster.find_name_on_node(owners[0], owners, nth=nth) for nth in range(2))
+    async with open_client(cluster) as client, open_client(cluster, "others") as other_client:
+
+        async def has_waiter(name: str) -> bool:
+            return bool((await client.lock(name).inspect()).waiters)
+
+        async def acquire_and_release(name: str, retry: Backoff | None) -> None:
+            async with other_client.lock(name, ttl=60, retry=retry):
+                pass
+
+        async with (
+            asyncio.TaskGroup() as waiters,
+            client.lock(polled, ttl=60),
+            client.lock(notified, ttl=60),
+        ):
+            waiters.create_task(acquire_and_release(polled, Backoff()))
+            await wait_until(lambda: has_waiter(polled))
+            # Subscriptions on one node are made in order, so the first would be visible by now.
+            waiters.create_task(acquire_and_release(notified, None))
+            await wait_until(lambda: list_shard_channels(owners[0]))
+            assert await list_shard_channels(owners[0]) == ["{" + notified + "}"]
 
 
 async def test_least_recently_used_shard_channel_is_dropped(
