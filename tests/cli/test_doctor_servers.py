@@ -339,7 +339,7 @@ async def test_lost_messages_and_high_latency_are_reported(proxy: ChaosProxy) ->
     """The delay makes scripts take more than a tenth of the TTL."""
     proxy.drop_messages()
     assert (
-        "not received"
+        "did not arrive"
         in (await run_doctor(proxy.url, plan=DiagnosticsConfig())).bad["no-notifications"]
     )
     proxy.heal()

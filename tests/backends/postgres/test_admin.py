@@ -182,7 +182,10 @@ async def test_roles_with_default_privileges_are_reported(
     for index, connect in enumerate(POSTGRES_CONNECTIONS.values()):
         async with connect(pg.url.partition("?")[0]) as db, db.transaction():
             await SqlFence(f"api.fence{index}").create_tables(db.connection)
-        assert f'"api"."fence{index}_once": anon, reports.' in caplog.text
+        assert (
+            f'"api"."fence{index}_once" is also accessible to these roles: anon, reports.'
+            in caplog.text
+        )
     await SqlFence("api.aiodlock_fence").create_tables(pg.admin)
     assert await diagnose() == (True, ["anon, reports"])
 
