@@ -75,12 +75,8 @@ class NameTemplate:
                 value = _FORMATTER.get_field(field, (), bound.arguments)[0]
                 converted = _FORMATTER.convert_field(value, conversion)
                 text = format(converted, (spec or "").format_map(bound.arguments))
+                self._reject_process_dependent_field(field, value, text)
                 name += self._sanitize_field(index, value, text)
-        # Every process must build the same lock name, but memory addresses and the order of a set's
-        # elements vary between processes. Check the fields if the name seems to contain an address,
-        # as in "<Order object at 0x7f3a5c2e1d90>", or a set, as in "{'a', 'b'}".
-        if has_memory_address(name) or "{" in name:
-            self._reject_process_dependent_fields(name, bound.arguments)
         return name
 
     def _sanitize_field(self, index: int, value: object, text: str) -> str:
@@ -90,28 +86,25 @@ class NameTemplate:
         """
         return text
 
-    def _reject_process_dependent_fields(self, name: str, arguments: Mapping[str, Any]) -> None:
-        """Raise TypeError for the first field whose text would differ between processes.
+    def _reject_process_dependent_field(self, field: str, value: object, text: str) -> None:
+        """Raise TypeError if `text`, the formatted `value`, would differ between processes.
 
-        A field is rejected if its value is a set, or an object whose text includes a memory
-        address. Strings are not checked here, because `validate_stable_name` later rejects any lock
-        name that contains an address.
+        This is the case for a set, and for an object that is formatted with its memory address.
+        Strings are not checked here, because `validate_stable_name` later rejects any lock name
+        that contains an address.
         """
-        formatter = string.Formatter()
-        for _, field, _, _ in formatter.parse(self._text):
-            value = "" if field is None else formatter.get_field(field, (), arguments)[0]
-            if isinstance(value, set | frozenset):
-                raise TypeError(
-                    f"Template {self._text!r}: {{{field}}} is a set. The order of a set's elements "
-                    "differs between processes, so each process would use a different lock name. "
-                    "To fix this, pass a sorted list."
-                )
-            if not isinstance(value, str) and has_memory_address(f"{value} {value!r}"):
-                raise TypeError(
-                    f"Template {self._text!r}: {{{field}}} puts a memory address in the lock name "
-                    f"({name[:80]!r}), so each process would use a different lock. "
-                    f"Use a value that is the same in every process, such as {{{field}.id}}."
-                )
+        if isinstance(value, set | frozenset) and "{" in text:
+            raise TypeError(
+                f"Template {self._text!r}: {{{field}}} is a set. The order of a set's elements "
+                "differs between processes, so each process would use a different lock name. "
+                "To fix this, pass a sorted list."
+            )
+        if not isinstance(value, str) and has_memory_address(text):
+            raise TypeError(
+                f"Template {self._text!r}: {{{field}}} puts a memory address in the lock name "
+                f"({text[:80]!r}), so each process would use a different lock. "
+                f"Use a value that is the same in every process, such as {{{field}.id}}."
+            )
 
     def _validate_fields(self, text: str) -> bool:
         """Validate each field in `text`, and return whether `text` has any fields.

@@ -963,6 +963,21 @@ async def test_locked_rejects_values_that_contain_a_memory_address(
     assert await redis.keys() == []
 
 
+@pytest.mark.parametrize("template", ["orders:{order}", "{{orders}}:{order}"])
+async def test_locked_ignores_the_repr_of_a_value_that_is_formatted_with_str(
+    locks: LockClient, template: str
+) -> None:
+    class Order(DefaultReprObject):
+        def __str__(self) -> str:
+            return "7"
+
+    @locks.locked(template)
+    async def settle(order: Order) -> bool:
+        return (await locks.lock(template.format(order=7)).inspect()).held
+
+    assert await settle(Order())
+
+
 @pytest.mark.parametrize("value", [{"a", "b"}, frozenset({1})])
 async def test_locked_rejects_sets(locks: LockClient, redis: Redis, value: object) -> None:
     """The iteration order of a set of strings differs between processes."""
