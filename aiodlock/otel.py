@@ -95,8 +95,8 @@ class OtelObserver(Observer):
         self._extensions = meter.create_counter(
             "aiodlock.lock.extensions",
             "{extension}",
-            "Lease extensions, by outcome. Consecutive failed attempts are counted once, "
-            'with the outcome "at_risk".',
+            "Lease extensions, by outcome. Consecutive failures to extend the same lease "
+            'count as a single "at_risk" outcome.',
         )
         self._losses = meter.create_counter(
             "aiodlock.lock.lost", "{lease}", "Lost leases, by reason."

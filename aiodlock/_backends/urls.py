@@ -101,7 +101,9 @@ class ParsedUrl:
             return self.user, self.password
         user, password = await self.credentials.fetch(self.user)
         if not user:
-            raise TransientError("cannot log in with only a password; add a user name to the URL")
+            raise TransientError(
+                "a password was given without a user name; add a user name to the URL"
+            )
         return user, password
 
     @property
@@ -287,8 +289,8 @@ def _load_tls_files(
             name,
             f"refers to a certificate that cannot be loaded ({error.strerror}). Check that the "
             "certificate and its private key, if any, are PEM files. If the key is encrypted, "
-            "decrypt it first. In a PostgreSQL URL, you can instead give the key's password in "
-            "the 'sslpassword' parameter",
+            "decrypt it first. With PostgreSQL, you can also use an encrypted key by setting the "
+            "'sslpassword' URL parameter to the key's password",
         ) from None
     return context
 
@@ -342,7 +344,8 @@ def _make_option_error(
     follows_password = any(each.endswith("password") for each in earlier)
     if follows_password and not name.startswith(("ssl", "sentinel_")):
         return ValueError(
-            f"Invalid URL: a parameter after the password {problem}. "
-            "If the password contains '&', percent-encode that character as %26."
+            f"Invalid URL: a parameter after the password {problem}. Its name is not shown because "
+            "it may be part of the password. If the password contains '&', percent-encode that "
+            "character as %26."
         )
     return ValueError(f"Invalid URL: the {name!r} parameter {problem}")

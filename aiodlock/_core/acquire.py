@@ -737,7 +737,7 @@ def warn_if_long_wait_or_no_ttl(name: str, refused: Refused, waited_s: float) ->
         )
         return True
     holder, ttl_left = tokens.describe_holder(refused.value), refused.ttl_left
-    remaining = "without a TTL" if ttl_left is None else f"with {ttl_left:.1f} s left"
+    remaining = "without a TTL" if ttl_left is None else f"with a remaining TTL of {ttl_left:.1f} s"
     if refused.is_guarded:
         remaining = (
             "until the transaction that called guard() ends. Run `aiodlock show` for details."

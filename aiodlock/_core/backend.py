@@ -703,8 +703,8 @@ class BackendFactory(ABC):
     def enable_failover_grace(self, seconds: float) -> None:
         """Set `failover_grace`, or raise `UnsupportedFeatureError` if the backend lacks it."""
         raise UnsupportedFeatureError(
-            "failover_grace is not supported by this backend: it requires a single Redis server "
-            "or Sentinel. Remove this option. The 'Safety guarantees' page of the documentation "
+            "'failover_grace' is not supported by this backend. Remove the option, or use a single "
+            "Redis server or Sentinel. The 'Safety guarantees' page of the documentation "
             "explains how this backend handles server failures."
         )
 
@@ -712,8 +712,9 @@ class BackendFactory(ABC):
         """Return `ttl`, or raise `ValueError` if it is longer than `failover_grace`."""
         if self.failover_grace is not None and ttl > self.failover_grace:
             raise ValueError(
-                f"ttl must be at most failover_grace ({self.failover_grace:g} s), because a longer "
-                f"lease could outlast the grace period; got {ttl:g}"
+                f"ttl must be at most failover_grace ({self.failover_grace:g} s); got {ttl:g} s. "
+                "A longer lease could outlast the grace period. Lower ttl, or increase "
+                "failover_grace."
             )
         return ttl
 
@@ -747,8 +748,10 @@ class BackendFactory(ABC):
             UnsupportedFeatureError: The backend does not support `max_stall`.
         """
         raise UnsupportedFeatureError(
-            "max_stall is not supported by this backend: the option requires a Redis or PostgreSQL "
-            "URL. Instead, run blocking code with run_in_thread(), or increase 'ttl'."
+            "max_stall is not supported by this backend: it requires a client created with "
+            "LockClient.from_url() and a Redis or PostgreSQL URL. Remove this option. To keep "
+            "blocking code from causing a lease to expire, run the code with run_in_thread() or "
+            "increase 'ttl'."
         )
 
     # The following methods are optional. By default, they do nothing.

@@ -120,8 +120,8 @@ class Call(Generic[_T]):
         if not can_wait():
             raise RuntimeError(
                 "Cannot make a blocking call from aiodlock's background thread or during "
-                "interpreter shutdown. Observers run in the background thread. To use the blocking "
-                "client from an observer, pass the work to another thread."
+                "interpreter shutdown. Callbacks of an 'observer' run in the background thread. "
+                "If a callback needs the blocking client, make the call from another thread."
             )
         self._start_and_wait()
         if self._has_result:

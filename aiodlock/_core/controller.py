@@ -325,7 +325,8 @@ class LeaseController:
         """Implement `Lease.downgrade`."""
         if tokens.parse_access_mode(self.token) != "writing":
             raise RuntimeError(
-                f"Cannot downgrade the lease on {self.name!r}: the lock is not a write lock"
+                f"Cannot downgrade the lease on {self.name!r}: the lock is not a write lock. Only "
+                "a lock acquired with writer() can be downgraded."
             )
         self.check_event_loop()
         self.check()

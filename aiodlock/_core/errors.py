@@ -48,7 +48,7 @@ LOST_REASON_MESSAGES: Final = {
         "the client was closed, or the lease was inherited from the parent process after a fork"
     ),
     LostReason.ADOPTED: "the hand-over ticket has already been used",
-    LostReason.TOO_LITTLE_TIME: "the time left is less than the 'min_left' argument of check()",
+    LostReason.TOO_LITTLE_TIME: "its remaining time is less than the 'min_left' passed to check()",
     LostReason.UNKNOWN: "the cause was not recorded",
 }
 

@@ -406,13 +406,12 @@ def pop_entry_for_exiting_block(
             return entries.pop(index)
     if all(entry is entries[0] for entry in entries):
         return entries.pop()
-    noun = describe_current_owner()
+    noun, keyword = describe_current_owner(), get_with_keyword()
     raise RuntimeError(
         f"Cannot determine which lease to release for lock {lock_name!r}, because this {noun} is "
-        f"exiting a block that it did not enter. The lock object is in use in {len(entries)} "
-        f"`{get_with_keyword()}` blocks, all entered by other {noun}s. "
-        f"Use `{get_with_keyword()} lock.acquire()`, or create a separate lock object for each "
-        f"{noun}."
+        f"exiting a block that it did not enter. The lock object is shared by {len(entries)} "
+        f"`{keyword}` blocks, all entered by other {noun}s. Replace `{keyword} lock` with "
+        f"`{keyword} lock.acquire()`, or create a separate lock object for each {noun}."
     )
 
 

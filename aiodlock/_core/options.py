@@ -74,7 +74,8 @@ class Backoff:
             raise ValueError(f"Backoff.factor must be at least 1; got {self.factor!r}")
         if not self.maximum >= self.initial:
             raise ValueError(
-                f"Backoff.maximum must be at least Backoff.initial; got {self.maximum!r}"
+                f"Backoff.maximum must be at least Backoff.initial ({self.initial!r}); "
+                f"got {self.maximum!r}"
             )
         if not 0 <= self.jitter <= 1:
             raise ValueError(f"Backoff.jitter must be between 0 and 1; got {self.jitter!r}")

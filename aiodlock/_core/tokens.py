@@ -254,7 +254,7 @@ class HandOverTicket(NamedTuple):
         except ValueError:
             pass
         raise ValueError(
-            f"{requirement}; got a string of {len(text)} characters that is not a valid ticket"
+            f"{requirement}; the given string ({len(text)} characters) is not a valid ticket"
         )
 
     @classmethod

@@ -74,7 +74,10 @@ def validate_prefix(prefix: object) -> str:
 
 def validate_label(label: object) -> str:
     """Return `label` if it is a valid client label."""
-    requirement = "label must be a str of 1 to 64 characters from A-Z, a-z, 0-9, '.', '_' and '-'"
+    requirement = (
+        "'label' must be a str of 1 to 64 characters "
+        "and may contain only ASCII letters, digits, '.', '_' and '-'"
+    )
     if not isinstance(label, str):
         raise TypeError(f"{requirement}; got {describe_value(label)}")
     if not _LABEL_PATTERN.fullmatch(label):

@@ -8,7 +8,7 @@ import itertools
 import re
 import string
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
 
@@ -130,9 +130,9 @@ class NameTemplate:
         parameters = self._signature.parameters
         if not _FIELD_PATTERN.fullmatch(field) or field.partition(".")[0] not in parameters:
             raise ValueError(
-                f"Template {self._text!r}: {{{field}}} is not a parameter of the function. Each "
-                f"field must be a parameter ({', '.join(parameters)}) or an attribute of a "
-                "parameter."
+                f"Template {self._text!r} has an invalid field, {{{field}}}. Each field must name "
+                "a parameter of the function, or an attribute of a parameter. The function's "
+                f"parameters are: {', '.join(parameters) or '(none)'}"
             )
 
 
@@ -148,8 +148,8 @@ class OnceNameTemplate(NameTemplate):
             if field and not (literal or spec or next_spec):
                 raise ValueError(
                     f"Template {text!r} needs a separator after {{{field}}}. Without a separator, "
-                    "the arguments (1, 23) and (12, 3) would produce the same lock name and "
-                    "share a cached result."
+                    "calls with different arguments, such as (1, 23) and (12, 3), could get the "
+                    "same lock name and share a cached result."
                 )
 
     def _sanitize_field(self, index: int, value: object, text: str) -> str:
@@ -236,9 +236,9 @@ class NameFunction:
         if has_none and _NONE_PATTERN.search(name):
             raise TypeError(
                 f"{self._subject} returned a lock name that contains 'None', so unrelated calls "
-                "would share a cached result. "
-                "Pass a value other than None. If None is a valid argument, make the name function "
-                "replace it with a placeholder, such as '<unset>'."
+                "could share a cached result. Check the call for an argument that is None. If None "
+                "is a valid value, change the name function to use a placeholder such as '<unset>' "
+                "instead."
             )
         if _SECRET_MASK in name:
             raise TypeError(
@@ -250,7 +250,7 @@ class NameFunction:
         if not name.strip():
             raise ValueError(
                 f"{self._subject} returned an empty name, so unrelated calls would share a cached "
-                "result."
+                "result. Return a non-empty name that identifies the call."
             )
 
     def _validate_parameters(self) -> None:
@@ -287,8 +287,8 @@ class NameFunction:
             if parameter.name != argument and parameter.name in self._signature.parameters:
                 raise TypeError(
                     f"{self._subject} has its parameters in the wrong order. Arguments are passed "
-                    f"by position, so it would receive the argument {argument!r} in its parameter "
-                    f"{parameter.name!r}. Use the same order as the decorated function: "
+                    f"by position, so its {parameter.name!r} parameter would receive the value of "
+                    f"{argument!r}. Use the same order as the decorated function: "
                     f"{', '.join(self._signature.parameters)}."
                 )
 

@@ -71,7 +71,8 @@ class OnceRunner:
                     )
                 except (ServerUnreachable, NotAllowedError) as error:
                     _log.warning(
-                        "Could not store the result of %r; retrying until the lease expires: %s",
+                        "Could not store the once() result for %r "
+                        "(will retry until the lease expires): %s",
                         name,
                         error,
                         extra={"lock_name": name},
@@ -99,8 +100,8 @@ class OnceRunner:
             result = self._decode(stored)  # Never cache a result that cannot be loaded.
         except Exception as error:
             raise (TypeError if isinstance(error, TypeError) else ValueError)(
-                f"The function for {name!r} has run, but once() cannot store its result, so the "
-                "next call will run the function again. Check the 'dumps' and 'loads' arguments. "
+                f"once() ran the function but cannot store the result under {name!r}, so the next "
+                "call will run the function again. Check the 'dumps' and 'loads' arguments. "
                 f"The error was: {error}"
             ) from error
         return stored, result

@@ -144,8 +144,9 @@ class CooldownShortener:
         # new run has started meanwhile, the value is different, so that run is not interrupted.
         if await self._lock._break_lease(holder.value):  # noqa: SLF001
             _log.warning(
-                "Job %r now runs every %g s, but its previous run set a longer cooldown. "
-                "This instance ended the cooldown %.0f s early so that the next run can start.",
+                "Job %r now runs every %g s, but its previous run used a longer interval. This "
+                "instance ended that interval %.0f s early so that the next run can start. "
+                "No action is needed.",
                 self._lock.name,
                 self._every,
                 ttl_left,

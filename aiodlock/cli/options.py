@@ -65,13 +65,12 @@ def add_common_options(parser: argparse.ArgumentParser) -> None:
         "--url",
         action="append",
         metavar="URL",
-        help="server URL, such as redis://host:6379/0. The other schemes are rediss://, unix://,"
-        " redis+sentinel://, redis+cluster://, postgresql://, etcd:// and zookeeper://."
-        " To use a quorum (Redlock), repeat this option"
+        help="server URL, such as redis://host:6379/0 (default: $AIODLOCK_URL). The other supported"
+        " schemes are rediss://, unix://, redis+sentinel://, redis+cluster://, postgresql://,"
+        " etcd:// and zookeeper://. To use a quorum (Redlock), repeat this option"
         " for each of three or more independent Redis servers. If the URL contains a password,"
         " set AIODLOCK_URL instead, because other users of this machine can see command-line"
-        " arguments (default: $AIODLOCK_URL, which may list several URLs separated by spaces or"
-        " commas)",
+        " arguments. AIODLOCK_URL may list several URLs, separated by spaces or commas",
     )
     group.add_argument(
         "--prefix",
@@ -237,9 +236,10 @@ def _validate_url(url: str, *, may_be_password: bool) -> None:
         # scheme, which could reveal part of the password, so raise a different error.
         if may_be_password and f"scheme {url.partition('://')[0]!r}" in str(error):
             raise ValueError(
-                "One of the URLs has an unsupported scheme. Commas and whitespace separate the "
-                "URLs in this variable, so percent-encode any comma or space in a password. "
-                "If you meant to list several servers for Redlock, use only Redis URLs."
+                "One of the URLs has an unsupported scheme. This environment variable is split "
+                "into URLs at commas and whitespace. If a password contains these characters, "
+                "percent-encode them. If you meant to list several servers for Redlock, use only "
+                "Redis URLs."
             ) from None
         raise
 

@@ -37,8 +37,8 @@ _log = logging.getLogger("aiodlock")
 
 if "scope" not in inspect.signature(Depends).parameters:
     raise ImportError(
-        "aiodlock.fastapi requires FastAPI 0.121 or newer for Depends(scope=...); "
-        f"found {fastapi.__version__}"
+        "aiodlock.fastapi requires FastAPI 0.121 or newer, "
+        f"but version {fastapi.__version__} is installed. Upgrade FastAPI."
     )
 
 
@@ -181,7 +181,10 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
             `ValueError` is not raised until the first request, when the route becomes known.
     """
     if wait_timeout in (None, math.inf):
-        raise ValueError("wait_timeout must be finite, so that HTTP requests cannot wait forever")
+        raise ValueError(
+            "wait_timeout must be finite, because an HTTP request must not wait for a lock "
+            f"forever. Pass a number of seconds instead of {wait_timeout!r}."
+        )
     if scope not in ("function", "request"):
         raise ValueError(f"'scope' must be 'function' or 'request'; got {describe_value(scope)}")
     if locks is not None and not isinstance(locks, LockClient):

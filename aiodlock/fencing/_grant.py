@@ -115,4 +115,7 @@ def _format_stale_fence_message(name: str, token: int, stored: int | None) -> st
             f"Fence {name!r} was last claimed with the older token {stored}; "
             f"call claim() with fencing token {token} first"
         )
-    return f"Fencing token {token} for {name!r} is stale: the fence was claimed with token {stored}"
+    return (
+        f"Fencing token {token} for {name!r} is stale: "
+        f"a newer holder has claimed the fence with token {stored}"
+    )

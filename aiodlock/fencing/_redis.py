@@ -253,7 +253,8 @@ def _validate_command(command: Sequence[CommandArg]) -> Sequence[CommandArg]:
         raise TypeError(f"Each command must be a list or tuple; got {describe_value(command)}")
     if not 0 < len(command) <= _MAX_COMMAND_ARGS:
         raise ValueError(
-            f"Each command must have 1 to {_MAX_COMMAND_ARGS} elements; got {len(command)}"
+            f"Each command must have between 1 and {_MAX_COMMAND_ARGS} elements (the Redis command "
+            f"name and its arguments); got {len(command)}"
         )
     return command
 

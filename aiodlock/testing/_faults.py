@@ -242,7 +242,10 @@ def _simulate_outage(runtime: ClientRuntime, message: str) -> Iterator[None]:
 
     backend = runtime.backend
     if "acquire" in vars(backend):
-        raise RuntimeError("This client is already inside paused() or server_unreachable()")
+        raise RuntimeError(
+            "paused() or server_unreachable() is already active for this client. Exit that block "
+            "before you enter another."
+        )
     acquire_loops = [
         acquire_loop
         for acquire_loop in runtime._acquire_loops

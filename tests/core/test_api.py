@@ -283,7 +283,7 @@ MAX_HOLD_ERROR = r"max_hold.*at least"
 PREFIX_ERROR = (
     r"'prefix' must be a str of at most 128 UTF-8 bytes and must not contain '\{' or '\}'"
 )
-LABEL_ERROR = r"label must be a str of 1 to 64 characters"
+LABEL_ERROR = r"'label' must be a str of 1 to 64 characters"
 REQUEST_TIMEOUT_ERROR = r"request_timeout must be .*number of seconds"
 FACTOR_ERROR = "factor must be (a number|finite|at least 1)"
 MAXIMUM_ERROR = "maximum must be (a number|finite|at least Backoff.initial)"
@@ -373,10 +373,10 @@ INVALID_ARGUMENTS: dict[str, tuple[Constructor, str, tuple[object, ...], tuple[o
         ("{", "a}", "{order"),
     ),
     "field": (
-        *(decorate_with_template, r"a parameter \(order\)", ()),
+        *(decorate_with_template, "parameters are: order$", ()),
         ("{missing}", "a:{order}:{missing.id}", "{}", "{0}", "{order[0]}", "{order.}"),
     ),
-    "nested field": (decorate_with_template, r"a parameter \(order\)", (), ("{order:{width}}",)),
+    "nested field": (decorate_with_template, "parameters are: order$", (), ("{order:{width}}",)),
     "template name": (decorate_with_template, NAME_ERROR, (), ("", "x" * 513)),
     "function": (
         *(make_client_with().locked("n"), "requires an async function"),

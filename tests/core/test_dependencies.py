@@ -79,7 +79,8 @@ def test_client_rejects_redis_py_without_an_internal(
         LockClient(Redis())
     assert str(error.value) == (
         f"redis-py 8.99.0 is not supported: aiodlock needs {name.replace(':', '.')}, "
-        "which is missing. Install another version: pip install 'redis>=5.2,<9,!=8.99.0'"
+        "which this version does not have. Install a different version of redis-py: "
+        "pip install 'redis>=5.2,<9,!=8.99.0'"
     )
 
 

@@ -221,7 +221,7 @@ async def test_older_claim_waits_for_the_newer_one(
                     raise ZeroDivisionError
 
     async def older() -> None:
-        stale = pytest.raises(StaleFenceError, match="was claimed with token 102")
+        stale = pytest.raises(StaleFenceError, match="claimed the fence with token 102")
         with contextlib.nullcontext() if is_rolled_back else stale:
             await claim(a, FIRST)
 
@@ -541,7 +541,7 @@ async def test_claim_rejects_nul_in_name_and_non_lease_argument() -> None:
         (None, "has not been claimed"),
         (6, "older token 6; call claim() with fencing token 7"),
         (7, "already claimed with fencing token 7"),
-        (8, "Fencing token 7 for 'a' is stale: the fence was claimed with token 8"),
+        (8, "Fencing token 7 for 'a' is stale: a newer holder has claimed the fence with token 8"),
     ],
 )
 def test_stale_fence_error_is_picklable_and_describes_stored_token(

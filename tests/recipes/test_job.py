@@ -583,7 +583,7 @@ async def test_job_cancelled_at_any_step_leaves_no_state(locks: LockClient, redi
         ({"ttl": 5, "max_hold": 4}, ValueError, r"max_hold .* at least 5"),
         ({"name": ""}, ValueError, "non-empty"),
         ({"work": time.sleep}, TypeError, r"aiodlock\.run_in_thread"),
-        ({"work": asyncio.wait_for}, TypeError, "no arguments or only the lease"),
+        ({"work": asyncio.wait_for}, TypeError, r"one argument \(the lease\) or no arguments"),
         ({"work": wait_for_cancellation()}, TypeError, "async function"),
     ],
 )
@@ -644,7 +644,7 @@ async def test_work_receives_the_lease_only_if_its_signature_asks_for_it(locks: 
     for work in [*works, lease_last]:
         await locks.run("n", work)
     assert received == [{}, 30, Lease, 1, Lease, 7, (7, Lease), (30, Lease)]
-    with pytest.raises(TypeError, match="no arguments or only the lease"):
+    with pytest.raises(TypeError, match=r"one argument \(the lease\) or no arguments"):
         await locks.run("n", missing_argument)  # type: ignore[arg-type]
 
 

@@ -83,7 +83,7 @@ def test_unsuitable_name_function_is_rejected_when_decorating() -> None:
     locks: Any = LockClient.from_url("memory://")
     with pytest.raises(TypeError, match=r"as the decorated function \(order, amount\)"):
         locks.locked(lambda order: f"order:{order}")(charge)
-    with pytest.raises(TypeError, match="receive the argument 'order' in its parameter 'amount'"):
+    with pytest.raises(TypeError, match="'amount' parameter would receive the value of 'order'"):
         locks.locked(lambda amount, *_: f"amount:{amount}")(charge)
     with pytest.raises(TypeError, match="synchronous function"):
         locks.locked(charge)

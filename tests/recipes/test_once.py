@@ -183,7 +183,8 @@ async def test_result_that_cannot_be_cached_raises(make_client: MakeClient, redi
         await runs.bind(locks)()
     runs = ControlledFunction(dumps=str, loads=int)
     runs.end.set_result("not a number")
-    with pytest.raises(ValueError, match=r"'n' has run.* 'dumps' and 'loads'.* invalid literal"):
+    expected = r"ran the function .* under 'n'.* 'dumps' and 'loads'.* invalid literal"
+    with pytest.raises(ValueError, match=expected):
         await runs.bind(locks)()
     assert await leftover_keys(redis) == []
 

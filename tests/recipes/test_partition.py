@@ -205,7 +205,8 @@ async def test_serve_that_ignores_cancellation_delays_only_its_item(
     group.join(make_client())
     await group.wait_for_counts(1, 10)
     stuck = group.starts[0][1]
-    await wait_until(lambda: f"serve() for {stuck.name!r} is still running" in caplog.text, 0.06)
+    warning = f"serve() for lock {stuck.name!r} is still running"
+    await wait_until(lambda: warning in caplog.text, 0.06)
     assert (stuck.is_held, group.members[0].done()) == (True, False)
     group.can_finish.set()
     await group.wait_for_counts(11)

@@ -159,9 +159,9 @@ def test_invalid_options_are_rejected_without_contacting_the_server() -> None:
 
 def test_blocking_redis_client_is_rejected_with_advice() -> None:
     blocking: Any = redis.Redis()
-    with pytest.raises(TypeError, match=r"got the blocking redis.*LockClient\.from_url"):
+    with pytest.raises(TypeError, match=r"got a blocking client \(redis.*LockClient\.from_url"):
         LockClient(blocking)
-    with pytest.raises(TypeError, match=r"got the blocking redis.*LockClient\.from_url"):
+    with pytest.raises(TypeError, match=r"got a blocking client \(redis.*LockClient\.from_url"):
         LockClient.quorum([blocking] * 3)
 
 

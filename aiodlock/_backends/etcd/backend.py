@@ -194,7 +194,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
     ) -> Granted | Refused:
         async with contender.mutex:
             if contender.is_abandoned:
-                raise TransientError("the attempt to acquire the lock was abandoned")
+                raise TransientError("the client has already stopped trying to acquire the lock")
             if is_queued := await contender.keep_alive(waiter_ttl):
                 self._watcher.ensure_running()
             if local_waiters.last_refusal and local_waiters.can_skip_listing(
@@ -236,8 +236,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             if remaining <= 0:
                 await self._lease_pool.revoke(result.holder.lease_id)
                 raise TransientError(
-                    "the lock's cooldown had ended but was still stored in etcd; the client has "
-                    "removed the cooldown, so the next attempt may succeed"
+                    "the lock was blocked by an expired cooldown that etcd had not deleted; the "
+                    "client has now deleted the cooldown, so the next attempt may succeed"
                 )
         local_waiters.last_refusal = Refused(
             result.holder.lease_value, remaining, len(contender.predecessors) - 1, result.waiters

@@ -239,7 +239,7 @@ class EtcdGateway:
             if code != OUT_OF_RANGE:
                 message += (
                     "; check the username and password in the URL, and make sure that the user "
-                    "can write to keys under the client's prefix"
+                    "can write to keys that start with the LockClient's 'prefix'"
                 )
             raise NotAllowedError(f"etcd rejected the request: {message}", name="")
         if message.endswith("space exceeded"):

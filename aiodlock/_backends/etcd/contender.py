@@ -174,7 +174,10 @@ class EtcdContender:
             if await self._renew_key(ttl, _compute_required_lease_expiry(ttl)):
                 return self.make_grant(ttl)
         self._clear_key_state()
-        raise TransientError("the waiter's key was deleted from the queue")
+        raise TransientError(
+            "this client lost its place in the lock's queue, because its key in etcd expired or "
+            "was deleted"
+        )
 
     def make_grant(self, ttl: float) -> Granted:
         """Build the result of a successful acquisition.

@@ -50,7 +50,7 @@ def from_url(url: str) -> EtcdFactory:
     parsed = parse_ensemble_url(url, default_port=2379, example=_EXAMPLE_URL)
     if parsed.path:
         raise ValueError(
-            f"The URL must look like {_EXAMPLE_URL}, without a path. To set a key prefix, use the "
-            "'prefix' argument."
+            f"Invalid URL: an etcd URL cannot have a path. The URL must look like {_EXAMPLE_URL}. "
+            "To set a key prefix, use the 'prefix' argument."
         )
     return EtcdFactory(parsed)

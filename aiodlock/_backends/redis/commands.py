@@ -201,7 +201,8 @@ class AcquireCall(ScriptCall):
             return Granted(value, reply[1], clock.compute_deadline(self.sent_at, self._ttl_ms))
         if reply[0] == -1:
             raise AssertionError(
-                f"Acquire request for lock {self.name!r} arrived after the matching release request"
+                f"The server rejected the request to acquire lock {self.name!r}, because the "
+                "client had already released or abandoned that acquisition"
             )
         _, current_value, remaining_ms, queue_position, waiters = reply
         ttl_left = 0.0 if remaining_ms == CLEANUP_INCOMPLETE else parse_pttl(remaining_ms)

@@ -61,7 +61,8 @@ def check_redis_py_internals(names: tuple[str, ...] = INTERNALS, oldest: str = "
         except (AttributeError, ImportError):
             raise RuntimeError(
                 f"redis-py {redis.__version__} is not supported: aiodlock needs "
-                f"{name.replace(':', '.')}, which is missing. Install another version: "
+                f"{name.replace(':', '.')}, which this version does not have. "
+                "Install a different version of redis-py: "
                 f"pip install 'redis>={oldest},<9,!={redis.__version__}'"
             ) from None
 

@@ -158,10 +158,10 @@ class RedisFactory(BackendFactory):
     def copy_for_stall_guard(self) -> RedisFactory | None:
         if self._client_factory is None:
             raise UnsupportedFeatureError(
-                "max_stall is not supported with a redis-py client, because that client's "
-                "connections cannot be used while the event loop is blocked. Use "
-                "LockClient.from_url(), which also accepts redis+sentinel:// and redis+cluster:// "
-                "URLs."
+                "'max_stall' is not supported when you pass a redis-py client to LockClient, "
+                "because redis-py's connections cannot be used while the event loop is blocked. "
+                "Use LockClient.from_url() instead. For Sentinel or Cluster, pass a "
+                "redis+sentinel:// or redis+cluster:// URL."
             )
         if self._url is None:  # The client uses an in-process fakeredis server.
             return None
@@ -312,8 +312,8 @@ def create_quorum_node_factories(nodes: object) -> list[RedisFactory]:
         raise ValueError(f"{usage}, but {min(duplicates)} is listed twice")
     if len(factories) % 2 == 0:
         warnings.warn(
-            f"A quorum of {len(factories)} servers tolerates the same number of failures as a "
-            f"quorum of {len(factories) - 1}; use an odd number of servers",
+            f"Redlock tolerates no more failures with {len(factories)} servers than with "
+            f"{len(factories) - 1}; use an odd number of servers",
             stacklevel=3,
         )
     return factories
@@ -338,8 +338,8 @@ def validate_client(redis: object) -> Redis | RedisCluster:
     """Check that `redis` is an asyncio client that allows at least 2 connections, and return it."""
     if isinstance(redis, BlockingRedis | BlockingRedisCluster):
         raise TypeError(
-            "LockClient requires a redis.asyncio.Redis or RedisCluster; got the blocking "
-            f"{type(redis).__module__}.{type(redis).__qualname__}. An asyncio client is required "
+            "LockClient requires a redis.asyncio.Redis or RedisCluster; got a blocking client "
+            f"({type(redis).__module__}.{type(redis).__qualname__}). An asyncio client is required "
             "even if you use aiodlock.sync. Create a redis.asyncio client, or pass the server's "
             "URL to LockClient.from_url()."
         )

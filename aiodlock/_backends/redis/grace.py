@@ -442,7 +442,10 @@ class GraceBackend(RedisBackend):
         )
         outcome = (await self._executor.execute(call, timeout))[0]
         if outcome == _OUT_OF_DATE:
-            raise TransientError("the request to restore the lease arrived too late")
+            raise TransientError(
+                "the lease was not restored, because the request reached the server too late "
+                "or another failover or restart occurred"
+            )
         return bool(outcome == _RESTORED)
 
 

@@ -193,16 +193,18 @@ def _parse_path(url: ParsedUrl, topology: Topology) -> tuple[str, dict[str, Any]
     example, service, database = _EXAMPLES[topology], "", url.path.lstrip("/")
     if topology == "unix":
         if url.endpoints or not url.path:
-            raise make_url_error("it must have an absolute socket path and no host", example)
+            raise make_url_error(
+                "a Unix socket URL requires an absolute path and cannot include a host", example
+            )
         return "", {"path": url.path}
     if topology == "sentinel":
         service, _, database = database.partition("/")
         if not service:
             raise make_url_error("the path must start with the Sentinel service name", example)
     if database and not (database.isascii() and database.isdecimal()):
-        raise make_url_error("the database in the path must be a number", example)
+        raise make_url_error("the path contains an invalid database number", example)
     if topology == "cluster" and int(database or 0):
-        raise make_url_error("a cluster has only database 0", example)
+        raise make_url_error("Redis Cluster supports only database 0", example)
     return service, {"db": int(database)} if database else {}
 
 
@@ -240,7 +242,7 @@ def _parse_options(
         elif name == "connect_timeout":
             problem = f"is not a redis-py option; use '{prefix}socket_connect_timeout'"
         elif not _is_valid_option(name, value, scheme, topology):
-            problem = "is unknown, is not supported in this type of URL, or has an invalid value"
+            problem = "is not supported with this URL scheme, or its name or value is invalid"
         elif name == "socket_connect_timeout" and not 0 < float(value) <= clock.MAX_TTL_S:
             problem = "must be a positive number of seconds"
         else:

@@ -267,9 +267,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         # appear to be held forever.
         if segment := next(filter(parse_znode, path.split("/")), None):
             raise NotAllowedError(
-                f"The path of lock {name!r} contains the segment {segment!r}, which is named like "
-                "a lock holder's znode and would be mistaken for a holder of another lock. "
-                "Choose a different lock name.",
+                f"The path of lock {name!r} contains the segment {segment!r}. Lock holders "
+                "create znodes with names of this form, so the segment would be mistaken for a "
+                "holder of another lock. Choose a different lock name.",
                 name=name,
             )
         return path
@@ -345,7 +345,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             raise protocol.RequestDeniedError(
                 f"'ttl' must be at most {session.max_ttl_ms / 1000:g} s, which is 3/4 of the "
                 f"server's maxSessionTimeout ({session.timeout_ms / 1000:g} s); "
-                f"got ttl={ttl_ms / 1000:g}"
+                f"got ttl={ttl_ms / 1000:g}. Use a shorter TTL, or increase maxSessionTimeout."
             )
         return session
 

@@ -117,8 +117,8 @@ class ZooKeeperContender:
         if ttl_ms > queue.session.max_ttl_ms:
             raise RequestDeniedError(
                 f"cannot extend the lease to {ttl_ms / 1000:g} s, because its ZooKeeper session "
-                f"allows at most {queue.session.max_ttl_ms / 1000:g} s. To get a session with a "
-                "longer timeout, create the lock with a longer 'ttl'"
+                f"allows at most {queue.session.max_ttl_ms / 1000:g} s. To raise this limit, pass "
+                "a longer 'ttl' when you create the lock"
             )
         deadline = queue.session.compute_deadline(ttl_ms)
         if await connection.request(_pack_touch(queue, znode.name)) is None:
@@ -212,7 +212,7 @@ class ZooKeeperContender:
             ):
                 return refused
             self._predecessor = None
-        raise TransientError("the attempt to acquire the lock was abandoned")
+        raise TransientError("the client has already stopped trying to acquire the lock")
 
     async def _create_or_verify_znode(
         self, queue: LockQueue, connection: ZooKeeperConnection, ttl_ms: int
@@ -247,8 +247,8 @@ class ZooKeeperContender:
             await self._delete_znode()
             await connection.request(protocol.pack_delete(queue.path))
             raise TransientError(
-                "the lock has run out of ZooKeeper sequence numbers, and cannot be acquired until "
-                "its queue is empty"
+                "the lock has run out of ZooKeeper sequence numbers. The numbers are reset, and "
+                "the lock can be acquired again, once no client holds it or is waiting for it"
             )
         if (index := queue.find_index(self._znode)) is None:
             self._znode, self.is_in_doubt = None, True

@@ -36,10 +36,13 @@ PATH_RULES: Final = (
 _NO_EFFECT_CODES: Final = (-101, -110, -111)  # The errors NoNode, NodeExists and NotEmpty.
 _DENIED_MESSAGES: Final = {
     -6: "the server is too old; aiodlock requires ZooKeeper 3.6 or later",
-    -8: "the path in the URL is not valid on this server",
+    -8: "the server rejected a znode path as invalid; check the path in the URL",
     -102: "access to a znode was denied; it belongs to another user, or your password is wrong",
     -108: "a parent in the path is an ephemeral znode, which cannot have children",
-    -114: "the server did not accept the ACL that restricts the znode to the user in the URL",
+    -114: (
+        "the server rejected a znode's ACL as invalid; if the URL has a username, check that the "
+        "server supports 'digest' authentication"
+    ),
     -115: "authentication failed",
     -120: (
         "the server allows only local sessions, which cannot create the ephemeral znodes that "
@@ -154,7 +157,7 @@ class ReplyReader:
     def read_bytes(self, size: int) -> bytes:
         start, self._offset = self._offset, self._offset + size
         if not start <= self._offset <= len(self._message):
-            raise TransientError("the server does not use the ZooKeeper protocol")
+            raise TransientError("the server's response is not a valid ZooKeeper message")
         return self._message[start : self._offset]
 
     def read_int(self) -> int:
@@ -248,7 +251,7 @@ class ZooKeeperConnection(asyncio.Protocol):
             while len(buffer) >= 4:
                 end = 4 + int.from_bytes(buffer[:4])
                 if end > _MAX_MESSAGE_BYTES:
-                    raise TransientError("the server does not use the ZooKeeper protocol")
+                    raise TransientError("the server's response is not a valid ZooKeeper message")
                 if end > len(buffer):
                     return
                 self._handle_reply(ReplyReader(bytes(buffer[4:end])))

@@ -83,7 +83,8 @@ class TickRecords:
 
         The record expires after `keep_s` seconds.
         """
-        with translate_errors("Failed to save the job's last run time", name=self._job_name):
+        message = f"Failed to save the last run time of job {self._job_name!r}"
+        with translate_errors(message, name=self._job_name):
             older, newer = await self._read_in_order(backend, now)
             if newer.tick > tick:
                 return
@@ -120,7 +121,7 @@ class TickRecords:
         # release that was retried: assume that its first attempt succeeded but the reply was lost.
         if released is None or not (released.removed or released.was_retried):
             raise TransientError(
-                f"{name!r}, which stores the last run time, expired or was deleted during the write"
+                f"the record {name!r} expired or was deleted while it was being written"
             )
 
     async def _read_in_order(self, backend: Backend, now: float) -> list[_Record]:
@@ -141,9 +142,9 @@ class TickRecords:
             # This record was written by an instance whose clock is far ahead of ours. Ignore the
             # record, or this instance would skip every run up to `tick` as already completed.
             _log.warning(
-                "Job %r has a run that is recorded as completed but is not due for another %.0f s. "
-                "The record is ignored, so runs may be repeated. Synchronize the clocks of the "
-                "machines that run this job.",
+                "The last completed run of job %r is recorded with a time %.0f s in the future. "
+                "This instance is ignoring that record, so it may repeat a run. "
+                "Synchronize the clocks of the machines that run this job.",
                 self._job_name,
                 tick - now,
                 extra={"lock_name": self._job_name},

@@ -199,8 +199,8 @@ class CronRunner(JobRunner):
         start, end = (self._schedule.to_datetime(tick).isoformat() for tick in (first, last))
         _log.warning(
             "Job %r skipped %s, because it is now too late to catch up. A missed or failed run is "
-            "skipped once it is more than %g s late (the 'grace' option), or once the next run is "
-            "due.",
+            "skipped if it is more than %g s late or if the next run is already due. To change the "
+            "time limit, set the 'grace' option.",
             self._lock.name,
             f"the run due at {start}" if first == last else f"the runs due from {start} to {end}",
             self._grace,

@@ -19,11 +19,11 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 
 _CRON_REQUIREMENT: Final = (
-    "cron must be a str with five fields (minute, hour, day of month, month, day of week), such as "
-    "'0 3 * * *', optionally preceded by a field for seconds"
+    "'cron' must be a str with five fields (minute, hour, day of month, month, day of week), such "
+    "as '0 3 * * *', optionally preceded by a field for seconds"
 )
 _TIMEZONE_REQUIREMENT: Final = (
-    "timezone must be a tzinfo or the name of an IANA time zone, such as 'Asia/Shanghai'"
+    "'timezone' must be a tzinfo or the name of an IANA time zone, such as 'Asia/Shanghai'"
 )
 # An expression is validated by searching for a date that matches it. Cron expressions have no year
 # field, so the search can start from this arbitrary date.

@@ -111,7 +111,7 @@ class ItemWorker(JobRunner):
 
     def _warn_serve_still_running(self, seconds: float) -> None:
         _log.warning(
-            "serve() for %r is still running %g s after it was cancelled; "
+            "serve() for lock %r is still running %g s after it was cancelled; "
             "the lock will not be released until serve() exits",
             self._lock.name,
             seconds,

@@ -37,14 +37,15 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "break",
         help="force-release a lock, or discard a cached result",
         description="Show the holders of a lock, ask for confirmation, and force-release the lock"
-        " so that the next waiter can acquire it. A lease that is acquired after the holders are"
-        " shown is not affected. Breaking a lease does not stop the old holder's code."
+        " so that the next waiter can acquire it. Only the leases that were shown are broken, even"
+        " if another client acquires the lock before you confirm."
+        " Breaking a lease does not stop the old holder's code."
         " The old holder detects the loss when it next tries to extend the lease,"
         " within a third of the TTL. Until then, both holders may run at the same time, and only"
         " fencing tokens can block the old holder's writes. If once() has cached a result under"
         " NAME, the result is discarded too, unless you pass --fencing-token.",
         epilog=f"Exit codes: 0 success, {_EXIT_DECLINED} confirmation declined, {_EXIT_NOT_HELD}"
-        f" lock not held, {_EXIT_OTHER_HOLDER} lock held but not by the lease you asked to break,"
+        f" lock not held, {_EXIT_OTHER_HOLDER} lock held by a different lease,"
         " 64 usage error, 69 server unreachable, 70 other error (such as unrelated data in the"
         " lock's key), 77 permission denied.",
     )
@@ -101,7 +102,7 @@ def _report_no_lease_to_break(report: LockReport, args: argparse.Namespace) -> i
     )
     print_notice(
         args,
-        f"nothing to break: {reason}; {name} is {summarize_report(report)}"
+        f"nothing to break: {reason}. Lock {name} is {summarize_report(report)}"
         f" (current fencing token: {current_tokens})",
     )
     return _EXIT_OTHER_HOLDER

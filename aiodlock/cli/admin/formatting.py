@@ -376,7 +376,7 @@ def _format_minority_holder_note(snapshot: LockSnapshot) -> str:
     holding_nodes = sum(isinstance(vote, LockSnapshot) and bool(vote.holders) for vote in votes)
     return (
         f" (its key exists on {holding_nodes} of {len(votes)} nodes,"
-        " but no client holds it on a majority of the nodes)"
+        " but no client holds the lock on a majority of the nodes)"
         if holding_nodes
         else ""
     )
@@ -391,7 +391,7 @@ def _build_holder_fields(record: HolderRecord) -> list[tuple[str, str]]:
     if is_ticket(record.value):
         state_note = " (being transferred; waiting for another process to adopt it)"
     elif tokens.parse_tick(record.value) is not None:
-        state_note = " (marks a cron job's run as completed; the ID is the scheduled time in UTC)"
+        state_note = " (record of a completed cron run; the timestamp is its scheduled time in UTC)"
     return [
         ("holder", escape_control_chars(format_holder_id(record)) + access_note + state_note),
         (

@@ -53,9 +53,10 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         description="List the locks that are held or have waiters, with their state, holder,"
         " remaining TTL, number of waiters, longest wait and fencing token. Client IDs are"
         " shortened to 8 characters; use `aiodlock show` to see them in full. If a lock has"
-        " several holders, the holder whose lease expires first is shown. Partition groups appear"
-        " first, in a separate table. That table shows how many items each member holds, and how"
-        " many it still has to acquire or release.",
+        " several holders, the holder whose lease expires first is shown. If your application uses"
+        " a partitioner, a separate table above the locks lists each instance in the partitioner's"
+        " group, the number of items that the instance holds, and the number that it still has to"
+        " acquire or release.",
         epilog="This command is read-only. On Redis, it uses SCAN (never KEYS) to iterate over all"
         " keys in batches of 1000, so the Redis user must have the +scan permission. Exit codes:"
         " 0 success, 64 usage error, 69 server unreachable, 77 permission denied.",
@@ -73,7 +74,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         type=_parse_limit,
         default=_DEFAULT_LIMIT,
         metavar="N",
-        help=f"list at most N locks, from 1 to {_MAX_LIMIT} (default: %(default)s)",
+        help=f"list at most N locks; N must be from 1 to {_MAX_LIMIT} (default: %(default)s)",
     )
     parser.add_argument(
         "--watch",
@@ -82,8 +83,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         const=_DEFAULT_WATCH_INTERVAL_S,
         metavar="DURATION",
         help=f"refresh the list every DURATION (default: {_DEFAULT_WATCH_INTERVAL_S:g}s) until"
-        " you press Ctrl-C. The pause between refreshes is at least 0.1 s, and at least as long as"
-        " the previous refresh took. With --json, each refresh prints one line",
+        " you press Ctrl-C. The minimum interval is 0.1s. If a refresh takes longer than DURATION,"
+        " the pause after it is extended to match. With --json, each refresh prints one line",
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add_common_options(parser)

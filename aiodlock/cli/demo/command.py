@@ -20,8 +20,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         description="Run the same workload with two common hand-written locks and with aiodlock."
         " In each run, one process is killed while it holds the lock, and some jobs take longer"
         " than the TTL. The results are measured on a real server, not simulated.",
-        epilog="Exit codes: 0 expected result (faults found in both hand-written locks and none in"
-        " aiodlock), 1 unexpected result, 64 usage error, 69 server unavailable.",
+        epilog="Exit codes: 0 expected result (both hand-written locks failed and aiodlock passed),"
+        " 1 unexpected result, 64 usage error, 69 server unavailable.",
     )
     parser.add_argument(
         "--seconds",

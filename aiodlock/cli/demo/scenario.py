@@ -55,8 +55,8 @@ def run_demo(url: str, seconds: float) -> bool:
         _print_paragraph(
             f"{_WORKER_COUNT} processes compete for one lock on {server}. Most jobs take"
             f" {SHORT_JOB_S * 1000:g} ms, but some take {_LONG_JOB_S:g} s, which exceeds the TTL"
-            f" of {TTL_S:g} s. One process is killed (SIGKILL) while it holds the lock. The test"
-            " runs with three lock implementations:"
+            f" of {TTL_S:g} s. One process is killed (SIGKILL) while it holds the lock. The demo"
+            " runs this scenario once for each of three lock implementations:"
         )
         with _show_progress(len(locks)) as progress:
             for position, lock in enumerate(locks, 1):

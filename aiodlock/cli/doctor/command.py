@@ -38,13 +38,15 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         help="check whether a server is configured safely for locks",
         description="Check a server for problems that affect locks: memory, persistence,"
         " replication, clock, latency, permissions and leftover keys. This command changes no"
-        " settings. It takes at most 20 s, but can take longer if the URL sets a connect timeout."
+        " settings. It finishes within 20 s unless the URL sets a connect timeout, which can"
+        " make it take longer."
         " On Redis, it writes one temporary key and deletes it."
         " On other servers, it acquires and releases a lock with a random name. On PostgreSQL,"
-        " the row of that released lock remains for at least a minute, until a later lock"
-        " operation deletes it.",
-        epilog="Exit codes: 0 no warnings or dangers found, 1 warnings found, 2 dangers found,"
-        " 64 usage error, 69 server unreachable.",
+        " this leaves a row in the lock table for at least a minute. A later lock operation"
+        " deletes the row.",
+        epilog="Exit codes: 0 if no finding has the severity 'warning' or 'danger', 1 if the"
+        " highest severity is 'warning', 2 if it is 'danger', 64 for a usage error, and 69 if the"
+        " server is unreachable.",
     )
     options.add_common_options(parser)
     parser.add_argument(

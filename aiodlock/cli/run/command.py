@@ -44,7 +44,7 @@ environment:
   aiodlock also sets these variables:
     AIODLOCK_NAME           lock name
     AIODLOCK_HOLDER         holder ID
-    AIODLOCK_HOLDERS        holder IDs of all parent `aiodlock run` processes
+    AIODLOCK_HOLDERS        holder IDs of this run and any enclosing runs
     AIODLOCK_FENCING_TOKEN  number that increases with each acquisition
     AIODLOCK_SCHEDULED_AT   with --cron, the scheduled time in ISO 8601 format
 
@@ -59,10 +59,10 @@ exit codes:
   COMMAND or cancelled the wait, the exit code is 128+n. The other codes are:
    64  usage error
    69  server unreachable
-   70  NAME is used by another type of lock, or its key holds non-lock data
+   70  NAME is used by another type of lock, or its key holds unrelated data
    71  operating system error, such as too many open files
    74  lease lost
-   75  timed out acquiring the lock (-n, -w); use -E to change this code
+   75  lock not acquired in time (with -n or -w); use -E to change this code
    77  permission denied by the server
   126  COMMAND is not executable
   127  COMMAND not found
@@ -131,8 +131,8 @@ def _add_schedule_options(parser: argparse.ArgumentParser) -> None:
         "--grace",
         type=parse_duration,
         metavar="DURATION",
-        help="with --cron, start a missed run or retry a failed run up to this long after the"
-        " scheduled time (default: 5m)",
+        help="how long after its scheduled time a --cron run may still be started if it was missed,"
+        " or retried if it failed (default: 5m)",
     )
 
 
@@ -160,8 +160,8 @@ def _add_wait_options(parser: argparse.ArgumentParser) -> None:
         type=_parse_exit_code,
         default=int(ExitCode.CONFLICT),
         metavar="N",
-        help="exit code to use if the lock is not acquired in time (see -n and -w), from 0 to 255"
-        " (default: %(default)s)",
+        help="exit code (0 to 255) to use if the lock cannot be acquired immediately with -n, or"
+        " in time with -w (default: %(default)s)",
     )
 
 
@@ -175,15 +175,16 @@ def _add_lease_options(parser: argparse.ArgumentParser) -> None:
         type=parse_duration,
         metavar="DURATION",
         help="time to live of the lease, which limits how long the lock stays held if this machine"
-        " dies (default: the shortest of 30s, --max-hold and --failover-grace)",
+        " dies (default: 30s, or the value of --max-hold or --failover-grace, whichever is"
+        " shortest)",
     )
     group.add_argument(
         "--failover-grace",
         type=parse_duration,
         metavar="DURATION",
         help="after a Redis failover or restart, wait this long before acquiring the lock, so that"
-        " its previous holder can restore its lease. The value must be at least --ttl, and all"
-        " clients must use the same value",
+        " its previous holder can restore its lease. The duration must not be shorter than --ttl,"
+        " and must be the same for all clients",
     )
     group.add_argument(
         "--max-hold",
@@ -270,7 +271,8 @@ def _parse_command(args: argparse.Namespace) -> list[str]:
     # An empty command usually comes from an unset shell variable.
     if not command or not command[0]:
         _raise_usage_error(
-            "missing COMMAND: pass it after --, as in `aiodlock run nightly -- ./report.sh`"
+            "missing COMMAND. Put the command after `--`, as in "
+            "`aiodlock run nightly -- ./report.sh`."
         )
     if command == args.command and command[0].startswith("-"):
         _raise_usage_error(f"option {command[0]} must come before NAME")

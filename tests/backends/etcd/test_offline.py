@@ -21,7 +21,7 @@ from tests.support.virtual.loop import VirtualLoop
 @pytest.mark.parametrize(
     ("url", "words"),
     [
-        ("etcd://me:secret@a/0", "without a path"),
+        ("etcd://me:secret@a/0", "cannot have a path"),
         ("etcd://me:secret@a?cacert=x", "etcds://"),
         (
             "etcds://me:secret@a?cacert=/no/secret",

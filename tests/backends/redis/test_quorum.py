@@ -115,7 +115,7 @@ def test_invalid_node_list_is_rejected(nodes: Any, error: type[Exception], messa
 
 def test_even_number_of_nodes_warns() -> None:
     """The warning points to the caller. An odd number of nodes causes no warning."""
-    with pytest.warns(UserWarning, match="quorum of 4 servers tolerates .* quorum of 3") as seen:
+    with pytest.warns(UserWarning, match="no more failures with 4 servers than with 3") as seen:
         LockClient.quorum(ADDRESSES[:4])
     assert [warning.filename for warning in seen] == [__file__]
     with warnings.catch_warnings():

@@ -56,6 +56,6 @@ async def test_non_zookeeper_server_is_reported_without_the_password(
 
     port = virtual_loop.listen(Stranger)
     async with LockClient.from_url(f"{URL}:{port}") as locks:
-        with pytest.raises(ServerUnreachable, match=f"{port}: .* does not use the") as error:
+        with pytest.raises(ServerUnreachable, match=f"{port}: .* not a valid ZooKeeper") as error:
             await locks.lock("a").acquire(wait_timeout=0.5)
     assert "secret" not in str(error.value)

@@ -476,8 +476,8 @@ def translate_error(error: BaseException, name: str, key: str = "") -> LockError
         return WrongLockTypeError(
             f"Cannot issue a fencing token for lock {name!r}: the counter key "
             f"{invalid_counter[1]!r} does not hold an integer below 9 * 10**15. This affects all "
-            "locks in the same hash slot. To fix it, delete that key. New tokens are then based "
-            "on the server's clock.",
+            "locks in the same hash slot. To reset the counter, delete that key. New tokens will "
+            "then be based on the server's clock.",
             name=name,
         )
     if key and is_key_denied(error):

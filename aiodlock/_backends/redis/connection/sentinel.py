@@ -197,7 +197,8 @@ class SentinelMonitor:
             await asyncio.wait((self.start_primary_check(),))
         if self.address is None:
             raise MasterNotFoundError(
-                f"no Sentinel reported a primary for {self._service!r}: {self._describe_errors()}"
+                f"no Sentinel reported a primary for the service {self._service!r}: "
+                f"{self._describe_errors()}"
             )
         return self.address
 

@@ -300,7 +300,9 @@ async def _measure_message_delays(probe: ProbeConnection, pubsub: PubSub) -> lis
         started_at = time.monotonic()
         await probe.redis.publish(channel, "")
         if await pubsub.get_message(timeout=timeout_s) is None:
-            probe.facts.message_error = f"a Pub/Sub test message did not arrive in {timeout_s:g} s"
+            probe.facts.message_error = (
+                f"a Pub/Sub test message did not arrive within {timeout_s:g} s"
+            )
             break
         delays.append(time.monotonic() - started_at)
     return delays

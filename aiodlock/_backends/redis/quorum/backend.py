@@ -428,7 +428,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             if is_duplicate:
                 label = self._nodes[index].label
                 self._duplicate_node_message = (
-                    f"Quorum node {label} is the same server as another node"
+                    f"Quorum address {label} points to the same server as another address"
                 )
             round_.vote(index, result, is_yes=node_state.needs_release and not is_duplicate)
             return
