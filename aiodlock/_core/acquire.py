@@ -62,8 +62,7 @@ MAX_OUTAGE_S: Final = 30.0
 OUTAGE_LOG_DELAY_S: Final = 5.0
 _OUTAGE_LOG_INTERVAL_S: Final = 60.0
 # The maximum poll interval while waiting to run a `LockClient.run` job. The server sends no
-# notification when the next run becomes due. Polling this often ensures that the run starts less
-# than a second late.
+# notification when the next run becomes due. The waiter therefore polls at least once per second.
 _STANDBY_POLL_INTERVAL_S: Final = 0.9
 # The server reports TTLs in whole milliseconds, so a lease can last slightly longer than reported.
 # Wait this much longer than the reported TTL before polling, so that the lease has really expired.
@@ -142,7 +141,9 @@ class AcquireLoop:
     """Base class that retries one acquisition until it succeeds, times out or fails."""
 
     # These fields rarely change, so their defaults are stored on the class to save memory.
-    has_waited = False  # True after a retry, or a wait behind this client's other acquisitions.
+    # True if this acquisition has had to wait, either to retry a request or because it was queued
+    # inside the client behind other acquisitions.
+    has_waited = False
     _is_closed = False
     _wakeup_pending = False  # True if the waiter was notified after its last attempt was sent.
     _wakeup: asyncio.Future[None] | None = None
@@ -249,8 +250,8 @@ class AcquireLoop:
         if is_last_attempt and (self._deadline < math.inf or self._is_timed_out()):
             raise self._make_timeout_or_outage_error()
         # With wait_timeout=0, the client normally gives up after one failed attempt. However, it
-        # keeps trying until the deadline for that attempt if a request got no response, or if a
-        # slow connection was given extra time to open.
+        # keeps trying until the deadline if a request was sent but got no response, or if a slow
+        # connection was given extra time to open.
         if self._is_single_attempt and (
             self._last_error is None
             or not (self.acquisition.was_sent or self._is_deadline_extended)
@@ -291,7 +292,7 @@ class AcquireLoop:
         if not (waiter.is_admitted or waiter.response or limiter.last_refusal):
             # This task timed out while queued behind the client's other tasks. The server has not
             # refused any of them, so we do not know yet whether the lock is held. Wait a little
-            # longer, until this task gets its turn or the server responds to one of the others.
+            # longer, in case this task gets its turn or the server responds to one of the others.
             waiter = self._create_local_waiter(limiter, Lane.NEW)
             await self._wait_locally(waiter, clock.now() + LAST_ATTEMPT_TIMEOUT_S)
         if not waiter.is_admitted:
@@ -378,10 +379,10 @@ class AcquireLoop:
     def _inform_local_waiters(
         self, requests: Limiter, response: Refused | TransientError, sent_at: float
     ) -> None:
-        """Tell this client's queued acquisitions that the lock is held or that a request failed.
+        """Report a refusal or a failed request to the acquisitions queued inside this client.
 
-        An acquisition sends no requests while it is queued inside the client, so it cannot find
-        this out by itself.
+        Those acquisitions send no requests, so they cannot find out by themselves that the lock is
+        held or that the server is down.
         """
         limiter = self._waiter_limiter
         if isinstance(response, TransientError) and not _is_undecided(response):
@@ -402,7 +403,7 @@ class AcquireLoop:
         Args:
             response: The refusal or error that another task received, if that is why this
                 acquisition gave up. For example, an acquisition with `wait_timeout=0` gives up as
-                soon as an earlier task finds the lock held. None if this acquisition timed out.
+                soon as an earlier task has to wait for the lock. None if this one timed out.
         """
         name, limiter = self.acquisition.name, self._waiter_limiter
         requests = self._context.request_limiters[self._backend.get_shard(name)]

@@ -602,7 +602,10 @@ class SupportsQueue(Backend[StateT]):
 
 
 class SupportsDowngrade(Backend[StateT]):
-    """A backend that implements `Feature.READ_WRITE`."""
+    """A backend that can downgrade a write lock to a read lock.
+
+    Every backend that supports read-write locks (`Feature.READ_WRITE`) must implement this class.
+    """
 
     @abstractmethod
     async def downgrade(
@@ -612,7 +615,7 @@ class SupportsDowngrade(Backend[StateT]):
 
 
 class SupportsHandOver(Backend[StateT]):
-    """A backend that implements `Feature.HAND_OVER`."""
+    """A backend that can hand a held lock over to another process (`Feature.HAND_OVER`)."""
 
     @abstractmethod
     async def hand_over(
@@ -626,7 +629,7 @@ class SupportsHandOver(Backend[StateT]):
 
 
 class SupportsResultCache(Backend[StateT]):
-    """A backend that implements `Feature.ONCE`."""
+    """A backend that can cache the results of `once()` (`Feature.ONCE`)."""
 
     @abstractmethod
     async def store_result(
@@ -643,7 +646,7 @@ class SupportsResultCache(Backend[StateT]):
 
 
 class SupportsTransactionGuard(Backend[StateT]):
-    """A backend that implements `Feature.GUARD`."""
+    """A backend that can keep a lock held until a database transaction ends (`Feature.GUARD`)."""
 
     @abstractmethod
     def build_guard_statement(
@@ -714,7 +717,7 @@ class BackendFactory(ABC):
             raise ValueError(
                 f"ttl must be at most failover_grace ({self.failover_grace:g} s); got {ttl:g} s. "
                 "A longer lease could outlast the grace period. Lower ttl, or increase "
-                "failover_grace."
+                "failover_grace on every client."
             )
         return ttl
 

@@ -121,7 +121,8 @@ class Call(Generic[_T]):
             raise RuntimeError(
                 "Cannot make a blocking call from aiodlock's background thread or during "
                 "interpreter shutdown. Callbacks of an 'observer' run in the background thread. "
-                "If a callback needs the blocking client, make the call from another thread."
+                "If a callback needs the blocking client, make the call from another thread, and "
+                "do not wait for that thread."
             )
         self._start_and_wait()
         if self._has_result:

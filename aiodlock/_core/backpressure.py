@@ -127,7 +127,7 @@ class LocalWaiter:
         self.response: Refused | TransientError | None = None
 
     def dismiss(self, response: Refused | TransientError | None = None) -> None:
-        """Wake the waiter without giving it a slot in the limiter, unless it is already awake."""
+        """Wake the waiter without giving it a limiter slot. Do nothing if it is already awake."""
         if not self.future.done():
             self.response = response
             self.future.set_result(None)
@@ -282,7 +282,10 @@ class WaiterLimiter(Limiter):
     last_refusal: Refused | None = None
     """The most recent response in which the server refused the lock."""
     is_blocked = False
-    """Whether one of this client's tasks was refused the lock and is still waiting for it."""
+    """Whether one of this client's tasks was refused the lock and is still waiting for it.
+
+    Reset whenever a task releases its slot or a request fails, because the lock may then be free.
+    """
     _non_blocking: dict[LocalWaiter, None] | None = None  # Used as an ordered set.
     _new_waiters: dict[object, LocalWaiter] | None = None
 
@@ -321,9 +324,9 @@ class WaiterLimiter(Limiter):
         """Let `waiter` bypass the limit if the current task already holds the lock.
 
         A task may try to acquire a lock that it already holds. If other tasks that are waiting for
-        that lock occupy all of the limiter's slots, the holder would wait forever for a slot. Its
-        request is therefore sent without a slot. If the server refuses the request, the task is
-        waiting for its own lock, and the client can report this deadlock instead of hanging.
+        that lock occupy all of the limiter's slots, the holder would wait forever for a slot. The
+        holder therefore gets an extra slot. If the server's response shows that the task is
+        waiting for its own lock, the client can report this deadlock instead of hanging.
 
         `holders` contains this client's leases on the lock.
         """

@@ -21,8 +21,9 @@ _DRIFT_MARGIN_S: Final = 0.002
 # When the watchdog schedules an extension, it rounds the due time down to a multiple of 5 ms (one
 # tick), so that leases with the same due time can share one timer and one request.
 #
-# For delays over `_LONG_DELAY_S`, it rounds to a multiple of several ticks: the longer the delay,
-# the more ticks. This limits any number of leases with the same TTL to about 2000 timers.
+# For delays over `_LONG_DELAY_S`, it rounds down in steps of 20 ms or more, and the step grows for
+# very long delays. As a result, leases with the same TTL share at most about 2000 timers, no matter
+# how many leases there are.
 TIMER_TICK_S: Final = 0.005
 _LONG_DELAY_S: Final = 0.2
 _LONG_DELAY_TICK_MULTIPLE: Final = 4

@@ -132,8 +132,8 @@ class NotAllowedError(LockError):
 class WrongLockTypeError(LockError):
     """The lock's key holds other data or a different type of lock. Retrying will not help.
 
-    This error is also raised if the Redis key that stores the last fencing token holds something
-    other than a valid token.
+    This error is also raised if the server's counter for fencing tokens is invalid or is about to
+    overflow.
     """
 
 

@@ -65,7 +65,7 @@ class ClientRuntime:
         # One limiter per lock name. A limiter is removed when no task is trying to acquire that
         # lock any more.
         self._waiter_limiters: dict[str, WaiterLimiter] = {}
-        # One limiter per server, which limits the number of acquire requests in flight. The keys
+        # One limiter per shard, which limits the number of acquire requests in flight. The keys
         # are the values that `Backend.get_shard` returns.
         self.request_limiters: dict[str, Limiter] = defaultdict(
             functools.partial(Limiter, self._limits.requests)

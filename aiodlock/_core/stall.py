@@ -288,7 +288,7 @@ class StallGuard:
                             await self._wakeup.wait()
         except Exception:
             _log.exception(
-                "The background thread for the 'max_stall' option stopped after an unexpected "
+                "The background task for the 'max_stall' option stopped after an unexpected "
                 "error. Leases will no longer be renewed while the event loop is blocked."
             )
 

@@ -28,8 +28,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         description="Create the three tables and the functions that the PostgreSQL backend needs."
         " All their names start with 'aiodlock'. It is safe to run this command again, even while"
         " locks are held.",
-        epilog="Exit codes: 0 success, 64 usage error, 69 server unreachable, 77 permission"
-        " denied.",
+        epilog="Exit codes: 0 on success; 64 for a usage error; 69 if the server is unreachable;"
+        " 77 if permission is denied.",
     )
     parser.add_argument(
         "action",
@@ -71,7 +71,8 @@ async def _set_up(connection: Any) -> str | None:
 
     Returns:
         A comma-separated list of the roles that were granted access to the tables, or None if there
-        are none. The list omits the current role and the tables' owner.
+        are none. The list omits the current role, the tables' owner, and roles that cannot use the
+        tables' schema.
     """
     await connection.execute(build_setup_sql())
     roles: str | None = await connection.fetchval(build_other_roles_sql(), ",".join(LOCK_TABLES))

@@ -168,8 +168,8 @@ class Lock(RedisPyLock):
     async def do_acquire(self, token: str | bytes) -> bool:
         """Make one attempt to acquire the lock with `token`, without changing `local.token`.
 
-        Returns whether the lock was acquired. Errors and cancellation are handled as in `acquire`.
-        The attempt makes at most two script calls.
+        Returns whether the lock was acquired. Handles errors and cancellation in the same way as
+        `acquire`. The attempt makes at most two script calls.
         """
         return await self._create_acquisition(token).attempt() is None
 
@@ -198,7 +198,7 @@ class Lock(RedisPyLock):
     async def do_release(self, expected_token: str | bytes) -> None:
         """Delete the key if it holds `expected_token`. Makes one script call.
 
-        Errors and cancellation are the same as for `release`.
+        Handles errors and cancellation in the same way as `release`.
         """
         if not await release_lock(self.redis, self._key, expected_token):
             raise self._make_not_owned_error("release")
@@ -226,7 +226,7 @@ class Lock(RedisPyLock):
     async def do_extend(self, additional_time: float, replace_ttl: bool) -> Literal[True]:
         """Like `extend`, but skip the local checks that the lock is acquired and has a `timeout`.
 
-        Makes one script call. Server errors and cancellation are the same as for `extend`.
+        Makes one script call. Handles server errors and cancellation in the same way as `extend`.
         """
         return await self._extend(self.local.token, additional_time, replace_ttl)
 
@@ -241,7 +241,8 @@ class Lock(RedisPyLock):
     async def do_reacquire(self) -> Literal[True]:
         """Like `reacquire`, but skip the local checks that the lock is held and has a `timeout`.
 
-        Makes one script call. Server errors and cancellation are the same as for `reacquire`.
+        Makes one script call. Handles server errors and cancellation in the same way as
+        `reacquire`.
         """
         return await self._reacquire(self.local.token)
 

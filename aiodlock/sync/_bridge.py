@@ -86,8 +86,8 @@ class BlockingContextManager(Generic[_T]):
     ) -> None:
         # A signal handler can raise an exception such as `KeyboardInterrupt` at any point. Do all
         # the work inside the `try` block, including creating `call`, so that the `except` clause
-        # can still release the lock. The release is skipped only if the exception is raised before
-        # the `try` block starts.
+        # can still release the lock. An exception raised just before the `try` block cannot be
+        # handled, so in that case the lock is not released.
         call = None
         try:
             call = Call(lambda: self._exit(error))

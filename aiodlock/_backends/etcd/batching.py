@@ -21,6 +21,7 @@ class DeleteBatcher:
     """Deletes the keys of released locks in batches.
 
     If the request for one batch fails, the deletions that are still waiting to be sent fail too.
+    The queue needs no size limit, because each pending release adds only one key.
     """
 
     def __init__(self, gateway: EtcdGateway) -> None:

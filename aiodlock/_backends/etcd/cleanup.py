@@ -29,6 +29,7 @@ class CleanupTasks:
     """Background tasks that retry a request until it succeeds or the client closes.
 
     A task either deletes a lock's key when its cooldown ends, or retries a release that failed.
+    There is at most one task for each cooldown or failed release.
     """
 
     def __init__(self) -> None:
@@ -83,9 +84,9 @@ class CooldownExpiryTracker:
     may have exited.
 
     Each time etcd reports the remaining TTL of a cooldown, this class computes the latest time at
-    which the cooldown can end. A cooldown is never extended, so all of these upper bounds stay
-    valid, and the class keeps the lowest one. Only the `_MAX_OBSERVED_COOLDOWNS` most recently seen
-    cooldowns are remembered.
+    which the cooldown can end. A cooldown's etcd lease is never renewed or reused, so all of these
+    upper bounds stay valid, and the class keeps the lowest one. Clocks do not need to be
+    synchronized. Only the `_MAX_OBSERVED_COOLDOWNS` most recently seen cooldowns are remembered.
     """
 
     def __init__(self) -> None:

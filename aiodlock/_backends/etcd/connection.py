@@ -332,8 +332,9 @@ class EtcdGateway:
         The client opens connections in the background if earlier ones were slow to open, or if the
         user has set a connect timeout. In all other cases, this method returns immediately.
 
-        The wait is limited to the request timeout. If the wait times out, this method raises
-        `TransientError`, and the connection attempt continues in the background.
+        The wait is limited to the request timeout, so that it cannot prevent the client from
+        closing. If the wait times out, this method raises `TransientError`, and the connection
+        attempt continues in the background.
 
         Returns:
             The error if the connection attempt failed, otherwise None.
@@ -403,7 +404,7 @@ class EtcdGateway:
             return
         self._members.advance_past(member)
         # Close the idle connections and the watch stream, because they may be broken too. Abort the
-        # requests in flight so that they can be sent to another server. If there is no other
+        # requests in flight so that their callers can retry on another server. If there is no other
         # server, let them keep waiting, because this one may still respond.
         current = self._members.current
         for http in filter(None, (self._http, self._stream_http)):

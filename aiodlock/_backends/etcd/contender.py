@@ -338,8 +338,8 @@ class EtcdContender:
         date. A lock holder must therefore make a write or a linearizable read before calling this
         method.
 
-        If etcd elects another leader during the move, the key is moved again. All of the moves
-        together must finish within the request timeout.
+        If etcd elects another leader during the move, the key is moved again. The timeout of the
+        whole operation, such as a poll or an extension, limits the total duration.
 
         Returns:
             False if the key no longer exists.

@@ -89,7 +89,8 @@ class OwnerScopedCall(ProcedureCall):
     """A stored procedure call that is made on behalf of one acquisition.
 
     The call identifies the lock's owner by the acquisition's owner token. To identify the owner by
-    the full value stored in the lock instead, pass that value as `value`.
+    the full value stored in the lock instead, pass that value as `value`. The call then takes
+    effect only if the lock's current lease has that value.
     """
 
     def __init__(

@@ -240,7 +240,7 @@ def _combine_errors(errors: Sequence[Exception]) -> Exception:
 
 
 async def _resolve_host(host: str) -> Sequence[str | None]:
-    """Return the IP addresses of `host`, or `[None]` for a host such as a Unix socket path."""
+    """Return the IP addresses of `host`, or `[None]` if it needs no DNS lookup."""
     name = unquote(host.partition(":")[0])
     # Skip the DNS lookup for a Unix socket path, an IPv6 address, or an empty name (for which
     # asyncpg uses PGHOST).

@@ -71,7 +71,10 @@ def _ignore_late_tls_reply(protocol: Any) -> Any:
 
 
 class AsyncpgLoopProxy:
-    """An event loop wrapper that is passed to asyncpg to work around asyncpg's limitations."""
+    """An event loop wrapper that makes asyncpg connect to a chosen IP address.
+
+    It also prevents asyncio from logging spurious errors when a connection attempt is cancelled.
+    """
 
     def __init__(self, ip: str | None) -> None:
         self._loop = asyncio.get_running_loop()

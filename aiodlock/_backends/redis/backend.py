@@ -209,8 +209,9 @@ class RedisBackend(
                     acquisition.get_backend_state().pending_connection_ids
                 )
             elif token in self._subscribed_tokens:
-                # The lock's hash slot may have moved to another node, so subscribe there too. Do
-                # not evict another channel, or waiters would evict each other's on every poll.
+                # The lock's hash slot may have moved to another node, so subscribe there too. The
+                # client limits its subscriptions per node. At that limit, do not evict a channel to
+                # make room, or waiters would evict each other's channels on every poll.
                 self._subscribe_to_shard_channel(call.key, evict=False)
         elif reply[3] and token in self._waiters and token not in self._notified_tokens:
             # The server had already passed the lock to this waiter, but no notification arrived.

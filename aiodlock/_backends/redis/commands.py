@@ -93,10 +93,10 @@ class ClientContext:
         is_sharded: Whether the scripts should prefer sharded Pub/Sub for notifications.
         on_holder_seen: Called with the value of the lock key when an attempt to acquire the lock is
             refused.
-        on_release: Called with `(status, holder)` when the server's reply to a release request
-            names the lock's current holder. `holder` is either the value of the lock key or an
-            owner token. `status` is nonzero if the request passed the lock on to that holder, and 0
-            if that holder already had the lock.
+        on_release: Called with `(status, holder)` if a release request passed the lock on to a
+            waiter (`status` is nonzero), or found that another owner holds it (`status` is 0). For
+            an exclusive lock, `holder` is the value of the lock key. For a read-write lock or
+            semaphore, it is the owner token of a waiter that this client must wake.
     """
 
     def __init__(

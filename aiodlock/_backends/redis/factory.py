@@ -312,7 +312,7 @@ def create_quorum_node_factories(nodes: object) -> list[RedisFactory]:
         raise ValueError(f"{usage}, but {min(duplicates)} is listed twice")
     if len(factories) % 2 == 0:
         warnings.warn(
-            f"Redlock tolerates no more failures with {len(factories)} servers than with "
+            f"Redlock tolerates the same number of failures with {len(factories)} servers as with "
             f"{len(factories) - 1}; use an odd number of servers",
             stacklevel=3,
         )

@@ -79,12 +79,14 @@ GUARDED_SCRIPTS: Final = {
 }
 """Maps a script to the variant that runs in its place when `failover_grace` is set.
 
-Each variant first runs `grace_term.lua`, which detects a failover or restart.
+Each variant first runs `grace_term.lua`, which detects a failover or restart. The release scripts
+skip this check if no one is waiting for the lock.
 """
 
 CLUSTER_UNSUPPORTED_REASON: Final = (
     "failover_grace is not supported on Redis Cluster, because the old primary can keep granting "
-    "locks indefinitely after a failover. Remove this option, or use a single server or Sentinel."
+    "locks for an unknown time after a failover. Remove this option, or use a single server or "
+    "Sentinel."
 )
 
 _GRACE_PERIOD_PATTERN: Final = re.compile(r"GRACEPERIOD (\d+)")

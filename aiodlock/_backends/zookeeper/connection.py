@@ -7,8 +7,8 @@ the session therefore expires and its locks are freed, just as a lease would exp
 A ping keeps the session alive only if the leader learns of it. The client may be connected to a
 follower, which answers pings itself and reports them to the leader every `tickTime` / 2. A follower
 that is cut off from the leader still answers, so a reply does not prove that the ping was reported.
-To confirm that it was, the client waits at least `tickTime` / 2 and then sends a write. The write
-can succeed only if the follower can reach the leader.
+A ping counts as confirmed only when a write, sent at least `tickTime` / 2 after the ping, succeeds.
+A write can succeed only if the follower can reach the leader.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ the znode, and retries until the server confirms the deletion.
 
 If a create or delete request gets no response, the contender does not know whether its znode
 exists. It sets `is_in_doubt`, and its next operation searches the queue for the znode. However, the
-request can still take effect after that search. For example, a server that was frozen may process
-the old request after the client has reconnected and searched. Two rules make a late request safe:
+request can still take effect after that search. A server that was frozen may process the old
+request if the client has reconnected to that same server. Two rules make a late request safe:
 
 - Once a delete request has been sent for a znode, that znode is never used to acquire the lock.
 - Every create request uses a different name. If a delayed request creates a znode, the backend can
@@ -220,8 +220,9 @@ class ZooKeeperContender:
         """Create our znode or check that it still exists, and update the cached `queue`.
 
         Returns:
-            The fencing token if the znode exists. None if it does not exist, or if the check was
-            skipped because we are still waiting for the znode ahead of ours.
+            The fencing token if a write has confirmed that the znode exists. None if it does not
+            exist, or if the check was skipped because we are still waiting for the znode ahead of
+            ours.
         """
         if self._znode is None:
             return await self._create_znode(queue, connection, ttl_ms)
@@ -323,9 +324,9 @@ class ZooKeeperContender:
         self, queue: LockQueue, connection: ZooKeeperConnection
     ) -> None:
         # An earlier write got no reply and may still be in progress, so a read of the queue could
-        # miss it. To wait for that write, send a dummy write (to a nonexistent znode) before the
-        # read. ZooKeeper finishes the earlier write before the dummy write, and finishes the dummy
-        # write before it answers the read.
+        # miss it. Send a dummy write (to a nonexistent znode) before the read. The read then waits
+        # for every write that reached the leader before the dummy write. A write that is delayed
+        # for longer can still be missed (see the module docstring).
         connection.request(_pack_touch(queue, self.znode_prefix))
         await queue.refresh(connection)
         self._znode = next(filter(self._is_own_znode, queue.znodes), None)

@@ -37,7 +37,10 @@ class ItemWorker(JobRunner):
     acquire_error: LockError | None = None
     """The error that acquiring the lock raised, if any. A busy lock is not an error."""
     is_stopping = False
-    """Whether the worker is stopping, either on request or because it did not get the lock."""
+    """Whether the worker is stopping, either on request or because it did not get the lock.
+
+    A stopping worker's item does not count toward the member's quota.
+    """
     _next_run_at = 0.0
 
     def __init__(self, lock: Lock, name: str, serve: ServeFunction, retry: Backoff) -> None:

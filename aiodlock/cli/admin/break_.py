@@ -44,10 +44,10 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         " within a third of the TTL. Until then, both holders may run at the same time, and only"
         " fencing tokens can block the old holder's writes. If once() has cached a result under"
         " NAME, the result is discarded too, unless you pass --fencing-token.",
-        epilog=f"Exit codes: 0 success, {_EXIT_DECLINED} confirmation declined, {_EXIT_NOT_HELD}"
-        f" lock not held, {_EXIT_OTHER_HOLDER} lock held by a different lease,"
-        " 64 usage error, 69 server unreachable, 70 other error (such as unrelated data in the"
-        " lock's key), 77 permission denied.",
+        epilog=f"Exit codes: 0 on success; {_EXIT_DECLINED} if you decline to confirm;"
+        f" {_EXIT_NOT_HELD} if the lock is not held; {_EXIT_OTHER_HOLDER} if it is held by a"
+        " different lease; 64 for a usage error; 69 if the server is unreachable; 70 for other"
+        " errors, such as unrelated data in the lock's key; 77 if permission is denied.",
     )
     parser.add_argument("name", metavar="NAME", help="lock name")
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")

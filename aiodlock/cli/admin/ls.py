@@ -59,7 +59,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         " acquire or release.",
         epilog="This command is read-only. On Redis, it uses SCAN (never KEYS) to iterate over all"
         " keys in batches of 1000, so the Redis user must have the +scan permission. Exit codes:"
-        " 0 success, 64 usage error, 69 server unreachable, 77 permission denied.",
+        " 0 on success; 64 for a usage error; 69 if the server is unreachable; 77 if permission is"
+        " denied.",
     )
     parser.add_argument(
         "pattern",

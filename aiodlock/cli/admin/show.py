@@ -25,8 +25,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         " waiters. The output also says whether LockClient.once() has cached a result under the"
         " lock's name. For a Redlock quorum, it includes the lock's state on each node. This"
         " command is read-only.",
-        epilog="Exit codes: 0 success (whether or not the lock is held), 64 usage error, 69 server"
-        " unreachable, 77 permission denied.",
+        epilog="Exit codes: 0 on success, whether or not the lock is held; 64 for a usage error;"
+        " 69 if the server is unreachable; 77 if permission is denied.",
     )
     parser.add_argument("name", metavar="NAME", help="lock name")
     parser.add_argument("--json", action="store_true", help="print the result as JSON")

@@ -45,9 +45,9 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         " acquire the lock, so another client may acquire it immediately afterwards. If you need"
         " mutual exclusion, use `aiodlock run`. The lock is checked every 0.1 to 2 s, more often"
         " when the holder's lease is about to expire.",
-        epilog="Exit codes: 0 lock is free, 64 usage error, 69 server unreachable for 30 s,"
-        " 70 other error (such as unrelated data in the lock's key), 75 timed out,"
-        " 77 permission denied.",
+        epilog="Exit codes: 0 if the lock is free; 64 for a usage error; 69 if the server is"
+        " unreachable for 30 s; 70 for other errors, such as unrelated data in the lock's key;"
+        " 75 if the wait times out; 77 if permission is denied.",
     )
     parser.add_argument("name", metavar="NAME", help="lock name")
     parser.add_argument(

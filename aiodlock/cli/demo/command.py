@@ -20,8 +20,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         description="Run the same workload with two common hand-written locks and with aiodlock."
         " In each run, one process is killed while it holds the lock, and some jobs take longer"
         " than the TTL. The results are measured on a real server, not simulated.",
-        epilog="Exit codes: 0 expected result (both hand-written locks failed and aiodlock passed),"
-        " 1 unexpected result, 64 usage error, 69 server unavailable.",
+        epilog="Exit codes: 0 if both hand-written locks failed and aiodlock passed, as expected;"
+        " 1 for any other result; 64 for a usage error; 69 if the server is unavailable.",
     )
     parser.add_argument(
         "--seconds",
@@ -47,7 +47,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 def _run(args: argparse.Namespace) -> int:
     if not 10 <= args.seconds <= 600:
-        args.parser.error("--seconds must be between 10 seconds and 10 minutes")
+        args.parser.error("--seconds must be between 10 and 600")
     # These modules load much of redis-py, so a top-level import would slow down the other commands.
     from aiodlock.cli.demo.scenario import run_demo
     from aiodlock.testing import lock_server, postgres_server

@@ -131,8 +131,8 @@ def _add_schedule_options(parser: argparse.ArgumentParser) -> None:
         "--grace",
         type=parse_duration,
         metavar="DURATION",
-        help="how long after its scheduled time a --cron run may still be started if it was missed,"
-        " or retried if it failed (default: 5m)",
+        help="with --cron, how long after the scheduled time to start a missed run or retry a"
+        " failed one (default: 5m)",
     )
 
 

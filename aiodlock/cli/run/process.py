@@ -231,9 +231,8 @@ class ChildProcess:
             if os.waitid(os.P_PID, self._pgid, wait_flags):
                 self._is_monitored = False
                 log.warning(
-                    "the monitor process was killed, so it can no longer stop the command if"
-                    " `aiodlock run` dies. In that case, the command would keep running without"
-                    " the lock"
+                    "the monitor process was killed. The lock is still held, but if"
+                    " `aiodlock run` dies, the command will keep running without it"
                 )
 
     def _on_stopped(self, signum: Signals) -> None:

@@ -201,8 +201,9 @@ async def _stop_child(
     """Stop the command by sending SIGTERM, followed by SIGKILL.
 
     The command has until just before the lease expires to exit. If the lease is already lost, the
-    command has at most `_LOST_GRACE_S` seconds. SIGKILL is sent when that time is up or as soon as
-    the command exits, so that no other process in the command's process group keeps running.
+    command has at most `_LOST_GRACE_S` seconds. SIGKILL is sent when that time is up, or at once if
+    the lease is lost during the wait. It is also sent as soon as the command exits, so that no
+    other process in the command's process group keeps running.
     """
     remaining = max(0.0, lease.remaining - grace * _KILL_RESERVE_RATIO)
     if lost_task.done():

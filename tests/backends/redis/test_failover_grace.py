@@ -519,7 +519,7 @@ async def test_primary_is_used_only_while_a_majority_names_it(
     await (await locks.lock("a").acquire(wait_timeout=0)).release()
     deployment.sentinels[1].freeze()
     await asyncio.sleep(1.8)
-    with pytest.raises(ServerUnreachable, match=r"requires 2 of the \d+ configured"):
+    with pytest.raises(ServerUnreachable, match="requires 2 Sentinels"):
         await locks.lock("a").acquire(wait_timeout=5)
     deployment.sentinels[1].delay_s = 0.001
     await (await locks.lock("b").acquire(wait_timeout=5)).release()
@@ -539,7 +539,7 @@ async def test_majority_counts_sentinels_that_the_client_was_not_given(
 ) -> None:
     del deployment.sentinels[1:]
     async with LockClient(deployment.redis(), failover_grace=GRACE_S) as locks:
-        with pytest.raises(ServerUnreachable, match=r"requires 2 of the \d+ configured"):
+        with pytest.raises(ServerUnreachable, match="requires 2 Sentinels"):
             await locks.lock("a").acquire(wait_timeout=1)
 
 
@@ -547,7 +547,7 @@ async def test_sentinel_that_is_listed_twice_has_one_vote(deployment: SentinelDe
     deployment.sentinels[1] = deployment.sentinels[0]
     deployment.sentinels[2].kill()
     async with LockClient(deployment.redis(), failover_grace=GRACE_S) as locks:
-        with pytest.raises(ServerUnreachable, match=r"requires 2 of the \d+ configured"):
+        with pytest.raises(ServerUnreachable, match="requires 2 Sentinels"):
             await locks.lock("a").acquire(wait_timeout=1)
 
 

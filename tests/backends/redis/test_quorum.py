@@ -115,7 +115,8 @@ def test_invalid_node_list_is_rejected(nodes: Any, error: type[Exception], messa
 
 def test_even_number_of_nodes_warns() -> None:
     """The warning points to the caller. An odd number of nodes causes no warning."""
-    with pytest.warns(UserWarning, match="no more failures with 4 servers than with 3") as seen:
+    message = "the same number of failures with 4 servers as with 3"
+    with pytest.warns(UserWarning, match=message) as seen:
         LockClient.quorum(ADDRESSES[:4])
     assert [warning.filename for warning in seen] == [__file__]
     with warnings.catch_warnings():

@@ -34,9 +34,9 @@ CREATE OR REPLACE FUNCTION aiodlock_v1_purge_time() RETURNS timestamptz LANGUAGE
   SELECT to_timestamp((floor(date_part('epoch', now()) / 60) + 2) * 60)
 $$;
 
--- Return an upper bound on the fencing tokens of unused locks whose rows have been deleted. This
--- bound is called the high-water mark, and is stored for at least a day after its last increase.
--- Return 0 if no mark is stored.
+-- When a lock is no longer in use, its row is deleted, and with it the lock's last fencing token.
+-- The high-water mark is an upper bound on all of these deleted tokens. It is stored for at least a
+-- day after its last increase. Return the mark, or 0 if none is stored.
 CREATE OR REPLACE FUNCTION aiodlock_v1_high_water_mark() RETURNS int8 LANGUAGE plpgsql AS $$
 BEGIN
   RETURN coalesce((SELECT result::int8 FROM aiodlock_note WHERE about = 'fence'), 0);

@@ -12,9 +12,9 @@ CREATE TABLE IF NOT EXISTS aiodlock_lease (
   seat text COLLATE "C" DEFAULT '',
   value text NOT NULL DEFAULT '',  -- "<owner token>/<fencing token>"
   ends timestamptz NOT NULL DEFAULT 'epoch',  -- The lease expires at this time.
-  -- The maximum number of holders that the lock may have while this lease is held: 1 for a write
-  -- lease, NULL (unlimited) for a read lease, or the number of permits for a semaphore. Exclusive
-  -- locks do not use this column.
+  -- Used only by read-write locks and semaphores. The maximum number of holders that the lock may
+  -- have while this lease is held: 1 for a write lease, NULL (unlimited) for a read lease, or the
+  -- number of permits for a semaphore.
   most int,
   -- The remaining columns are used only in the main row.
   -- The type of lock: '' for an exclusive lock, 'r' for a read-write lock, 's' for a semaphore.

@@ -245,7 +245,7 @@ class ScriptExecutor:
     async def _run_permission_probe(self, probe_call: ScriptCall, node: str) -> Exception | None:
         """Run the permission check, and return the error if it fails.
 
-        Several callers may be waiting for the same check. Each of them raises the returned error.
+        Several callers may be waiting for the same check. Each of them can then raise the error.
         """
         try:
             (publish_error,) = await self.execute(
@@ -321,10 +321,10 @@ class ScriptExecutor:
     async def _handle_error_reply(self, call: ScriptCall, reply: Exception, deadline: float) -> Any:
         """Handle an error reply, and return the call's result if the error is recoverable.
 
-        While Redis Cluster moves a hash slot, it may redirect a call (ASK) or reject a call that
-        uses several keys (TRYAGAIN). After ASK, this method follows the redirect. After TRYAGAIN,
-        it runs the single-key version of the call, if there is one. In all other cases, it raises
-        the error as an aiodlock exception.
+        When a hash slot moves, Redis Cluster may redirect a call (ASK or MOVED) or reject a call
+        that uses several keys (TRYAGAIN). This method follows a redirect. After TRYAGAIN, it runs
+        the single-key version of the call, if there is one. In all other cases, it raises the error
+        as an aiodlock exception.
         """
         if isinstance(reply, AskError):
             redirected_reply = await self._execute_on_borrowed_connection(

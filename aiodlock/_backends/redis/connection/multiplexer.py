@@ -320,8 +320,9 @@ def _requires_reconnect(reply: Exception) -> bool:
     """Return whether the error means that this connection can no longer be used."""
     if isinstance(reply, AuthenticationError | ReadOnlyError) or not is_error_reply(reply):
         return True
-    # If this connection allows reads from replicas, a "non local key" error can mean that the
-    # cluster node has been demoted to a replica. The client must then connect to the new primary.
+    # A cluster node that has been demoted to a replica normally rejects a script with MOVED. If the
+    # connection allows reads from replicas, the node runs the script instead, and the first write
+    # can fail with a "non local key" error. The client must then connect to the new primary.
     return "non local key" in str(reply)
 
 

@@ -185,8 +185,8 @@ class PrimaryRouter:
     async def _connect(self) -> BaseException | None:
         """Open the multiplexer's connection, and return the error if that fails.
 
-        All callers share one task that runs this method, so only one connection attempt is made at
-        a time. If the previous attempt failed, the task waits before it tries again.
+        All callers share one task that runs this method, so they do not flood a restarting server
+        with connection attempts. If the previous attempt failed, the task waits before it connects.
 
         The callers may all stop waiting before the task ends. If the task then raised the error,
         asyncio would log "Task exception was never retrieved", so the error is returned instead.

@@ -60,7 +60,8 @@ _TICK_S: Final = 0.02
 _MAX_CHECK_AGE_S: Final = 1.75
 # How long to keep using a Sentinel's last report after that Sentinel becomes unreachable. The
 # Sentinels that are still reachable may have missed a failover. If the client used only their
-# reports, it would switch back to the old primary.
+# reports, it would switch back to the old primary. The report is discarded sooner if a majority of
+# the Sentinels responds.
 _REPORT_TTL_S: Final = 60.0
 _PRIMARY_REPLACED_MESSAGE: Final = "the Sentinels reported a new primary"
 
@@ -118,8 +119,8 @@ class SentinelMonitor:
 
     A query normally times out after `_QUERY_TIMEOUT_S`. If no primary is known yet, or the previous
     query to the same Sentinel failed, the monitor probably has to open a connection. In that case,
-    the timeout is `connect_timeout`. If the connection is slow to open, the monitor tries another
-    one in parallel.
+    the timeout is `connect_timeout`. If such a query is slow, the monitor repeats it in parallel on
+    another connection.
     """
 
     epoch: int | None = None
@@ -401,9 +402,9 @@ class MajorityMonitor(SentinelMonitor):
             return super().describe_rejection()
         errors = f" ({self._describe_errors()})" if self._errors else ""
         return (
-            f"failover_grace requires {self._required_votes} of the {len(self._manager.sentinels)} "
-            f"configured Sentinels to agree on the primary for {self._service!r}, but too few "
-            f"responded with the same address{errors}"
+            f"failover_grace requires {self._required_votes} Sentinels to agree on the primary "
+            f"for {self._service!r}, but too few of the {len(self._manager.sentinels)} configured "
+            f"Sentinels responded with the same address{errors}"
         )
 
     async def resolve_primary(self) -> HostPort:
@@ -472,8 +473,8 @@ class SentinelMultiplexer(Multiplexer):
 
     Polling stops while the event loop is blocked, so the connection could miss a failover and
     receive replies from a former primary. If a reply arrives `_MAX_CHECK_AGE_S` seconds or more
-    after the last successful poll, the connection therefore holds it back until the Sentinels
-    confirm that the server is still the primary.
+    after the last completed poll started, the connection therefore holds it back until the
+    Sentinels have been asked again. At most one reply is held back for each pending request.
     """
 
     def __init__(

@@ -154,7 +154,7 @@ def classify_error(error: BaseException, *, has_responded: bool) -> tuple[Failur
 
 
 async def _log_in_and_ping(probe: ProbeConnection) -> None:
-    """Log in and ping the server. Any reply to PING except a BUSY error counts as success."""
+    """Log in and ping the server. Ignore a `ResponseError` from PING, unless it is BUSY."""
     await probe.log_in()
     try:
         await probe.redis.execute_command("PING")  # type: ignore[no-untyped-call]

@@ -365,8 +365,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
         """Diagnose all nodes concurrently, which takes at most 15 s plus one request timeout.
 
-        If a node's checks do not finish in that time, return the results collected so far. The
-        `timeout` argument is ignored, because raising a timeout error would lose those results.
+        This time limit is extended if a node's URL sets a connect timeout. If a node's checks reach
+        the limit, return the results collected so far. The `timeout` argument is ignored, because
+        raising a timeout error would lose those results.
         """
         from ..diagnostics.runner import diagnose
 
