@@ -141,6 +141,7 @@ class AcquireLoop:
     """Base class that retries one acquisition until it succeeds, times out or fails."""
 
     # These fields rarely change, so their defaults are stored on the class to save memory.
+
     # True if this acquisition has had to wait, either to retry a request or because it was queued
     # inside the client behind other acquisitions.
     has_waited = False

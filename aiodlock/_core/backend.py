@@ -456,7 +456,8 @@ class Backend(ABC, Generic[StateT]):
     """The lock operations of one type of server, bound to one event loop.
 
     `acquire` and `extend` make one attempt. The other operations retry until the server responds or
-    time runs out. The `timeout` argument limits the duration of each call, in seconds.
+    time runs out. `timeout` is the time limit in seconds for the whole operation, including any
+    retries.
 
     Raises:
         TransientError: There was no usable response. The caller may retry.

@@ -49,14 +49,17 @@ class LockEvent:
 
 @dataclass(frozen=True, slots=True)
 class NotAcquiredEvent(LockEvent):
-    """An acquisition ended without acquiring the lock.
+    """A call that tried to acquire a lock ended without getting it.
 
     Args:
-        outcome: Why the lock was not acquired. "timeout" means that the lock stayed unavailable,
-            which includes `try_acquire` returning None. "unreachable" means that the server was
-            unavailable. "cancelled" means that the caller was cancelled, and "closed" that the
-            client was closed. "cached" means that `once` found a cached result. "error" covers any
-            other exception.
+        outcome: Why the lock was not acquired.
+
+            - "timeout": The lock did not become available in time, or `try_acquire` returned None.
+            - "unreachable": The server could not be reached or could not handle the request.
+            - "cancelled": The caller was cancelled.
+            - "closed": The client was closed.
+            - "cached": `once` found a cached result.
+            - "error": Any other exception was raised.
         error: The exception that ended the acquisition.
     """
 

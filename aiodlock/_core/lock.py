@@ -282,9 +282,9 @@ class Lock:
 
     async def _break_lease(self, current_value: str) -> bool:
         parsed = tokens.parse_lock_value(current_value)
-        # Identify the lease to remove by its owner token, unless the lock is in cooldown. All of a
-        # client's cooldowns have the same owner token, so if this request were delayed, it could
-        # end a later cooldown by mistake. Identify a cooldown by the lock's whole value instead.
+        # Identify a lease by its owner token, but a cooldown by the lock's whole value. All of a
+        # client's cooldowns have the same owner token. If cooldowns were matched by that token, a
+        # delayed request could end a later cooldown by mistake.
         token = (
             parsed.owner_token
             if parsed and not tokens.is_cooldown(current_value)

@@ -7,15 +7,17 @@
     client_id    = 32 lowercase hexadecimal digits
     number       = 1 to 20 decimal digits
     suffix       = "r" (read lock) | "w" (write lock) | "s" permits (semaphore)
+    permits      = the semaphore's total number of permits, as 1 to 10 decimal digits
     ticket       = URL-safe Base64, without padding, of: value " " lock_name
 
-The `number` field is normally a random 64-bit secret that identifies one acquisition. Some values
-have a special meaning, which is encoded in their fields as follows:
+The `number` field is normally a random 64-bit secret that identifies one acquisition. The following
+kinds of stored `value` are special, and can be recognized by their fields:
 
     Cooldown           The number is 0.
     Tick record        The number is 0, and the label is the scheduled time of a cron run in UTC,
                        as in "tick-20300101T030000Z".
-    Partition member   The number is the secret plus 5 * 10**19, and the suffix is "r".
+    Partition member   The number is the secret plus 5 * 10**19, and the suffix is "r". The offset
+                       distinguishes a member from an ordinary reader, whose number is smaller.
     Handed-over lease  Until another process adopts the lease, its fencing token has a leading zero.
     Adopted lease      The number has 20 digits: the last 10 digits of the fencing token in the
                        hand-over ticket, then 10 random digits.

@@ -64,6 +64,7 @@ COLUMNS: Final[dict[str, str]] = {
 }
 """Column headings by metric, in display order. Tables omit metrics that were not measured."""
 LEASE_COLUMNS: Final = {**COLUMNS, "sent_per_s": "Requests per second for each held lock"}
+FAULT_COLUMNS: Final = {**COLUMNS, "cycle_ms": "Acquire/release cycle time during the failure (ms)"}
 NODE_COLUMNS: Final = {
     "server_cpu_us": "Server CPU time per cycle (µs)",
     "evalsha": "Lua script calls per cycle",
@@ -260,7 +261,11 @@ def _render_scenario(results: BenchmarkResults, scenario: str) -> Iterator[str]:
         if any(metric in _get_metric_names(results, scenario, client) for client in measured)
     ]
     if measured:
-        headings = LEASE_COLUMNS if scenario.startswith("leases") else COLUMNS
+        headings = COLUMNS
+        if scenario.startswith("leases"):
+            headings = LEASE_COLUMNS
+        elif scenario.startswith("fault"):
+            headings = FAULT_COLUMNS
         header = ("Client", *(headings[column] for column in columns))
         yield format_table(
             header, (_format_client_cells(results, scenario, name, columns) for name in measured)

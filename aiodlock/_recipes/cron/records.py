@@ -142,8 +142,8 @@ class TickRecords:
             # This record was written by an instance whose clock is far ahead of ours. Ignore the
             # record, or this instance would skip every run up to `tick` as already completed.
             _log.warning(
-                "The last completed run of job %r is recorded with a time %.0f s in the future. "
-                "This instance is ignoring that record, so it may repeat a run. "
+                "The record of the last completed run of job %r has a timestamp that is %.0f s in "
+                "the future. This instance is ignoring that record, so it may repeat a run. "
                 "Synchronize the clocks of the machines that run this job.",
                 self._job_name,
                 tick - now,

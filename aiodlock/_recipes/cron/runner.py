@@ -256,9 +256,9 @@ class CronRunner(JobRunner):
     def _delay_next_run(self, controller: LeaseController, next_run_at: float) -> None:
         """Delay the retry of a failed run by putting the job's lock in a cooldown.
 
-        No instance can acquire the lock during the cooldown, which normally ends at `next_run_at`.
-        If that would be too late to retry the run, the cooldown ends at the retry deadline instead,
-        so that it cannot block the next scheduled run.
+        `next_run_at` is the time of the retry, not of the next scheduled run. No instance can
+        acquire the lock until then. If that time is after the deadline for retrying the run, the
+        cooldown ends at the deadline instead, so that it cannot block the next scheduled run.
         """
         due_for_s = self._retry_until - time.time()
         super()._delay_next_run(controller, min(next_run_at, clock.now() + due_for_s))

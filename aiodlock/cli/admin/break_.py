@@ -37,8 +37,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "break",
         help="force-release a lock, or discard a cached result",
         description="Show the holders of a lock, ask for confirmation, and force-release the lock"
-        " so that the next waiter can acquire it. Only the leases that were shown are broken, even"
-        " if another client acquires the lock before you confirm."
+        " so that the next waiter can acquire it. Only the leases that were shown are broken."
+        " If another client acquires the lock before you confirm, its lease is not affected."
         " Breaking a lease does not stop the old holder's code."
         " The old holder detects the loss when it next tries to extend the lease,"
         " within a third of the TTL. Until then, both holders may run at the same time, and only"

@@ -2,8 +2,8 @@
 -- afterwards, hand the lock off to the next waiter.
 --
 -- KEYS[1..4]  lock, fence, queue and alive, as in acquire.lua
--- ARGV[1]     owner token. If another library holds the lock, pass the lock value that inspect.lua
---             returned instead.
+-- ARGV[1]     owner token. To force-release another library's lock or to end a cooldown, pass the
+--             whole lock value instead, as returned by inspect.lua.
 -- ARGV[2]     1 to leave a tombstone, else 0. A tombstone is a marker that lasts 60 s. If a delayed
 --             acquire request with this owner token arrives in that time, the server rejects it.
 -- ARGV[3]     channel prefix

@@ -6,8 +6,9 @@
 -- after the cooldown.
 --
 -- KEYS[1]  lock (string)
--- KEYS[2]  alive (zset), optional. If given, the script marks the owner token as released in this
---          set, so that the server rejects delayed acquire requests with that token for 60 s.
+-- KEYS[2]  alive (zset), as in acquire.lua. Optional. If given, the script adds a tombstone to this
+--          set. For 60 s, the tombstone makes the server reject delayed acquire requests that have
+--          this owner token.
 -- ARGV[1]  owner token
 -- ARGV[2]  cooldown token
 -- ARGV[3]  cooldown in ms from now; replaces the lock's TTL, whether shorter or longer
@@ -19,9 +20,9 @@
 
 -- include truncate
 
--- GET fails if the lock key has the wrong Redis type. Even then, the script must mark the owner
--- token as released in KEYS[2], so that delayed acquire requests are rejected. Catch the error with
--- pcall, and return it after that step.
+-- GET fails if the lock key has the wrong Redis type. Even then, the script must add the tombstone
+-- to KEYS[2], so that delayed acquire requests are rejected. Catch the error with pcall, and return
+-- it after that step.
 local value = redis.pcall('GET', KEYS[1])
 local owner_prefix = ARGV[1] .. '/'
 
