@@ -83,8 +83,8 @@ def test_server_arguments_override_defaults() -> None:
 
 def test_server_startup_error_includes_reason() -> None:
     """The error quotes the server's log. A server that already uses the port is not affected."""
-    with pytest.raises(RuntimeError, match="Bad directive or wrong number of arguments"):
-        lock_server("--no-such-option", "1").__enter__()
+    with pytest.raises(RuntimeError, match="must be one of the following"):
+        lock_server("--maxmemory-policy", "no-such-policy").__enter__()
     with lock_server() as first:
         with pytest.raises(RuntimeError, match="is already in use"):
             lock_server("--port", str(first.port)).__enter__()
