@@ -11,6 +11,7 @@ import pytest
 from aiodlock import LockClient
 from aiodlock.cli.errors import ExitCode
 from tests.support.cli_runner import run_main
+from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
 from tests.support.internals import parse_ensemble_url
 
 parse_test_url = functools.partial(parse_ensemble_url, default_port=7, example="s://a:7,b:7")
@@ -52,7 +53,7 @@ SECRET = "s3cret"
 URL_TEMPLATES = (
     "redis://me:{}@host:6379/0",
     "rediss+sentinel://:{}@a,b/locks?sentinel_password=x",
-    "redis+cluster://me:{}@a,b",
+    pytest.param("redis+cluster://me:{}@a,b", marks=REQUIRES_CLUSTER_SUPPORT),
     "unix://me:{}@/run/redis.sock",
     "postgresql://me:{}@host/db?sslmode=require",
     "etcd://me:{}@a,b",
