@@ -45,6 +45,8 @@ _loops: dict[int, _BackgroundLoop] = {}
 _inherited_loops: list[_BackgroundLoop] = []
 # Maps each process ID to the mutex that `get_loop` holds while it starts the loop.
 _start_mutexes: dict[int, threading.RLock] = {}
+# Under gevent, maps each process ID to the hub of the thread that started the loop.
+_hubs: dict[int, Any] = {}
 # Keeps the running tasks from being garbage-collected. asyncio holds only weak references to them.
 _tasks: set[asyncio.Task[None]] = set()
 
@@ -68,7 +70,31 @@ def is_loop_thread() -> bool:
     return isinstance(get_running_loop_or_none(), _BackgroundLoop)
 
 
-def get_caller() -> object:
+class Caller:
+    """The owner of the locks that blocking code acquires: one unit of work in one thread.
+
+    The thread itself cannot be the owner, because a pool runs unrelated work on the same thread.
+    Starlette and `asyncio.to_thread` run each call in a new copy of the context variables, so each
+    call gets its own `Caller`. A plain thread has one context, and keeps its `Caller`.
+    """
+
+    def __init__(self) -> None:
+        self.thread = get_current_thread()
+
+    @property
+    def has_finished(self) -> bool:
+        """Whether the thread or greenlet has finished."""
+        if isinstance(self.thread, threading.Thread):
+            # Avoid `is_alive()`, which is unreliable for threads that were started outside Python,
+            # for example by a C extension.
+            return self.thread not in threading.enumerate()
+        return bool(getattr(self.thread, "dead", False))
+
+
+_caller: contextvars.ContextVar[Caller] = contextvars.ContextVar("aiodlock caller")
+
+
+def get_current_thread() -> object:
     """Return the current thread, or the current greenlet if gevent has patched the process.
 
     This returns an object rather than an ID, because a new thread can reuse a finished thread's ID.
@@ -77,13 +103,17 @@ def get_caller() -> object:
     return threading.current_thread() if gevent is None else gevent.getcurrent()
 
 
-def has_finished(caller: object) -> bool:
-    """Return whether a thread or greenlet from `get_caller` has finished."""
-    if isinstance(caller, threading.Thread):
-        # Avoid `is_alive()`, which is unreliable for threads that were started outside Python, for
-        # example by a C extension.
-        return caller not in threading.enumerate()
-    return bool(getattr(caller, "dead", False))
+def get_caller() -> Caller:
+    """Return the current context's `Caller`, or a new one if it has none from this thread."""
+    caller = _caller.get(None)
+    return caller if caller is not None and caller.thread is get_current_thread() else Caller()
+
+
+def remember_caller() -> None:
+    """Make the later calls in the current context use the same `Caller`."""
+    # `get_caller` cannot do this itself. Finalizers call it, and setting a context variable during
+    # garbage collection can crash CPython.
+    _caller.set(get_caller())
 
 
 class Call(Generic[_T]):
@@ -329,6 +359,9 @@ class _BackgroundLoop(asyncio.SelectorEventLoop):
 
 
 def _start_loop() -> None:
+    if (gevent := _get_gevent()) is not None:
+        _hubs[os.getpid()] = gevent.get_hub()
+        _log.addFilter(_forward_record_to_hub)
     started = _Event()
     errors: list[Exception] = []
     _start_native_thread(lambda: _run_loop(started, errors), name="aiodlock")
@@ -373,7 +406,29 @@ def _start_native_thread(target: Callable[[], None], *, name: str) -> None:
         # Start a real OS thread. Under gevent, `threading.Thread` creates a greenlet in the
         # caller's thread. Django would then detect a running event loop in that thread and refuse
         # to run queries.
-        gevent.monkey.get_original("_thread", "start_new_thread")(target, ())
+        gevent.monkey.get_original("_thread", "start_new_thread")(_run_under_gevent, (target,))
+
+
+def _run_under_gevent(target: Callable[[], None]) -> None:
+    try:
+        target()
+    finally:
+        # If `target` did any I/O, gevent created an event loop (a hub) for this thread. The hub's
+        # file descriptors would outlive the thread.
+        _get_gevent().get_hub().destroy()
+
+
+def _forward_record_to_hub(record: logging.LogRecord) -> bool:
+    """A log filter that passes the records of native threads to the application's gevent hub.
+
+    gevent patches the mutexes of log handlers. A native thread that competes with greenlets for
+    such a mutex can wait forever, and the background loop would then extend no leases.
+    """
+    gevent, hub = _get_gevent(), _hubs.get(os.getpid())
+    if hub is None or hub.thread_ident == gevent.monkey.get_original("_thread", "get_ident")():
+        return True
+    hub.loop.run_callback_threadsafe(gevent.spawn, _log.handle, record)
+    return False
 
 
 def _get_gevent() -> Any:
@@ -389,6 +444,7 @@ def _forget_loops_after_fork() -> None:
     _inherited_loops.extend(_loops.values())
     _loops.clear()
     _start_mutexes.clear()
+    _hubs.clear()
 
 
 if hasattr(os, "register_at_fork"):

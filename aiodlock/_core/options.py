@@ -129,6 +129,8 @@ class ResolvedOptions(NamedTuple):
     max_hold: float | None
     request_timeout: float
     hold_at_least: float | None = None
+    # The default of `try_acquire`: the lock's own `wait_timeout`, but never the client's.
+    try_wait_timeout: float | None = 0.0
     # True for the locks of `LockClient.run` and `LockClient.partition`. It is normal to wait a long
     # time for these locks, so a waiter does not log the long-wait warning. It also keeps waiting
     # during a server outage.

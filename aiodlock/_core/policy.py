@@ -11,6 +11,7 @@ that suffix. Also add a name for the type, to be shown in observer events and CL
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextvars import ContextVar
 from typing import Final
 
 from . import tokens
@@ -19,12 +20,36 @@ from .controller import LeaseController
 from .lease import Lease
 from .tasks import describe_current_owner, get_current_owner
 
+request_leases: Final[ContextVar[tuple[LeaseController, ...]]] = ContextVar(
+    "aiodlock request leases", default=()
+)
+"""The leases that a FastAPI request will release only after the current code has finished."""
+
+
+def check_request_deadlock(current_value: str) -> None:
+    """Raise `RuntimeError` if the lock's holder is the FastAPI request that runs the caller.
+
+    Unlike the holder's own task, the caller may be in another thread and use another client.
+    """
+    for controller in request_leases.get():
+        if controller.is_held and tokens.is_owned_by(current_value, controller.token):
+            raise RuntimeError(
+                f"Deadlock: this request holds lock {controller.name!r} until its response, "
+                "background tasks and dependencies have finished, so they do not need to acquire "
+                'it. To release the lock when the handler returns, pass scope="function" to Locked.'
+            )
+
 
 class LockPolicy:
     """Defines how a lock type behaves. This base class is for exclusive, non-reentrant locks."""
 
     token_suffix = ""
     """Appended to the owner token to request a read lock, write lock or semaphore permit."""
+    deadlock_advice = (
+        "Acquire the lock only once. If both acquisitions use lock(), locked() or Locked(), you "
+        "can instead pass reentrant=True to both."
+    )
+    """What to tell a caller that waits for a lock that it already holds."""
 
     @property
     def is_shared(self) -> bool:
@@ -77,8 +102,7 @@ class LockPolicy:
             if is_held_by_caller and waits_indefinitely and controller.is_held_indefinitely:
                 raise RuntimeError(
                     f"Deadlock: this {describe_current_owner()} already holds lock "
-                    f"{acquisition.name!r}. To acquire the lock again while holding it, pass "
-                    "reentrant=True to both the outer and the inner lock."
+                    f"{acquisition.name!r}. {self.deadlock_advice}"
                 )
 
 

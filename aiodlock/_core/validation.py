@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import numbers
 import re
+import warnings
 from datetime import timedelta
 from typing import Final, Literal, TypeVar
 
@@ -16,6 +17,7 @@ _MAX_NAME_BYTES: Final = 512
 _NAME_RULE: Final = f"Lock name must be a non-empty str of at most {_MAX_NAME_BYTES} UTF-8 bytes"
 _MAX_PREFIX_BYTES: Final = 128
 _LABEL_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
+_PLACEHOLDER_PATTERN: Final = re.compile(r"\{[^\W\d]\w*(\.[^\W\d]\w*)*\}")
 # Matches URLs, and connection strings such as "host=db password=secret".
 _SECRET_PATTERN: Final = re.compile(r"://|:[^\s@]*@|password|pwd=", re.IGNORECASE)
 
@@ -51,7 +53,31 @@ def validate_stable_name(name: object) -> str:
             f"Lock name must be the same in every process, but {name[:80]!r} contains a memory "
             "address; use a stable identifier, such as a database ID"
         )
-    return name
+    return str(name) if type(name) is LiteralName else name
+
+
+class LiteralName(str):
+    """A lock name that is exempt from `warn_if_template`, such as a filled-in template."""
+
+    __slots__ = ()
+
+
+def warn_if_template(name: str) -> str:
+    """Warn if a lock name looks like an f-string without its `f`, and return the name.
+
+    Call this directly from a public method, so that the warning points at that method's caller. The
+    result can be passed on to another public method without causing a second warning.
+    """
+    if type(name) is not str or "{" not in name or not _PLACEHOLDER_PATTERN.search(name):
+        return name
+    # A name can contain user data, so this is not an error. The text is constant, so that Python
+    # shows it only once for each line of code.
+    warnings.warn(
+        "This lock name contains a placeholder in braces, which is not filled in. Did you mean to "
+        "use an f-string? Only locked(), once() and Locked() accept templates.",
+        stacklevel=3,
+    )
+    return LiteralName(name)
 
 
 def has_memory_address(text: str) -> bool:

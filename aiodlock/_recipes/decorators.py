@@ -354,10 +354,17 @@ def make_blocking_lock_decorator(
                 "If you wrote @locks.locked without parentheses, add a lock name, as in "
                 '@locks.locked("customer:{customer_id}").'
             )
+        if not (inspect.isroutine(function) or isinstance(function, functools.partial)):
+            raise TypeError(
+                f"locked() can only decorate a function; got {describe_value(function)}. Put "
+                "@locks.locked(...) below a decorator that registers the function, such as "
+                "@app.task. Otherwise, the registered function runs without the lock."
+            )
+        unwrapped = inspect.unwrap(function)  # For example, the generator under `@contextmanager`.
         if (
             inspect.iscoroutinefunction(function)
-            or inspect.isasyncgenfunction(function)
-            or inspect.isgeneratorfunction(function)
+            or inspect.isasyncgenfunction(unwrapped)
+            or inspect.isgeneratorfunction(unwrapped)
         ):
             raise TypeError(
                 f"locked() cannot decorate {describe_value(function)}, because its body would "

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import functools
 import inspect
 import logging
 import math
+import os
 import threading
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final, ParamSpec, TypeVar
 
 from .._core.errors import LeaseLostError
 from .._core.tasks import wait_shielded
@@ -18,6 +21,8 @@ _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 _log = logging.getLogger("aiodlock")
+
+_MAX_THREADS: Final = 40  # The same limit as in AnyIO and FastAPI.
 
 
 async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
@@ -37,8 +42,8 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
     raised an exception other than `LeaseLostError`, that exception is logged.
 
     Args:
-        function: The blocking function. It runs in the event loop's default executor, with a copy
-            of the current context variables.
+        function: The blocking function. It runs with a copy of the current context variables, in
+            a pool of at most 40 threads per process. Further calls wait for a free thread.
         args: Positional arguments for the function.
         kwargs: Keyword arguments for the function.
 
@@ -73,7 +78,9 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
 
     # Use a plain future instead of a task. asyncio.run() cancels every task at shutdown, and a
     # cancelled task would appear finished while the thread was still running.
-    future = asyncio.get_running_loop().run_in_executor(None, contextvars.copy_context().run, call)
+    future = asyncio.get_running_loop().run_in_executor(
+        _get_executor(), contextvars.copy_context().run, call
+    )
     try:
         await asyncio.wait((future,))
     except asyncio.CancelledError:
@@ -89,3 +96,15 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
             )
         raise
     return future.result()
+
+
+@functools.cache
+def _get_executor() -> ThreadPoolExecutor:
+    # Reconnecting needs the event loop's default executor for DNS lookups. If the protected work
+    # could fill that executor, one dropped connection would cost the client all its leases.
+    return ThreadPoolExecutor(_MAX_THREADS, thread_name_prefix="aiodlock run_in_thread")
+
+
+if hasattr(os, "register_at_fork"):
+    # A child process does not inherit the executor's threads.
+    os.register_at_fork(after_in_child=_get_executor.cache_clear)

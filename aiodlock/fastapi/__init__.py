@@ -4,14 +4,15 @@
 # function whose annotations refer to local variables of the enclosing function. That import would
 # turn the annotations into strings, and FastAPI could not resolve the variables in them.
 
+import contextlib
 import functools
 import inspect
 import logging
 import math
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Annotated, Any, Literal, cast
+from typing import Annotated, Any, Final, Literal, cast
 
 try:
     import fastapi
@@ -23,17 +24,30 @@ from fastapi import Depends, FastAPI, WebSocket
 from fastapi.requests import HTTPConnection
 from fastapi.responses import JSONResponse
 from fastapi.websockets import WebSocketState
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from .._client import LockClient
-from .._core.errors import LeaseLostError, LockError, LockTimeout, ServerUnreachable
-from .._core.lease import Lease
-from .._core.validation import describe_value, to_seconds, validate_stable_name
+from .._core.clock import MIN_TTL_S
+from .._core.errors import (
+    LeaseLostError,
+    LockError,
+    LockTimeout,
+    NotAllowedError,
+    ServerUnreachable,
+)
+from .._core.lease import InnerBlock, Lease, get_controller
+from .._core.lock import Lock
+from .._core.policy import request_leases
+from .._core.validation import LiteralName, describe_value, to_seconds, validate_stable_name
+from .._recipes.decorators import get_signature
 from ..fencing import StaleFenceError
 from ._name_template import PathNameTemplate, make_validation_error
 
 __all__ = ["Locked", "get_lock_client", "install", "lock_responses"]
 
 _log = logging.getLogger("aiodlock")
+
+_RELEASES_KEY: Final = "aiodlock.releases"  # Where the ASGI scope stores a request's releases.
 
 if "scope" not in inspect.signature(Depends).parameters:
     raise ImportError(
@@ -50,6 +64,9 @@ def install(
     Does not contact the lock server. `locks` is stored as `app.state.aiodlock`. You are responsible
     for closing this client, usually with `async with locks` in the app's lifespan. Call `install`
     separately for each mounted app. To use another client in a test, override `get_lock_client`.
+
+    This adds the middleware that releases each request's locks. If another middleware commits a
+    transaction, add it before you call `install`, so that it finishes before the release.
 
     The handlers also apply to locks that an endpoint acquires directly. If you register your own
     handler for one of the errors below, your handler takes precedence.
@@ -89,6 +106,7 @@ def install(
             "app.dependency_overrides."
         )
     app.state.aiodlock = locks
+    app.add_middleware(_ReleaseMiddleware)
     for error_class, handler in _make_error_handlers(timeout_status, retry_after).items():
         if isinstance(app.exception_handlers.get(error_class, handler), _LockErrorHandler):
             app.add_exception_handler(error_class, cast(Any, handler))  # Handles WebSockets too.
@@ -142,14 +160,16 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
     name: str | Callable[..., Any],
     *,
     wait_timeout: float | timedelta = 5.0,
-    scope: Literal["function", "request"] = "function",
+    scope: Literal["function", "request"] = "request",
     locks: LockClient | None = None,
     **options: Any,
 ) -> Any:
     """Return a dependency that holds a lock during the request and provides its `Lease`.
 
-    Use it as `lease: Annotated[Lease, Locked("invoice:{invoice_id}")]`. It sends the same commands
-    to the lock server as `LockClient.lock`. If one HTTP request uses several `Locked` dependencies
+    Use it as `dependencies=[Locked("item:{item_id}")]` on a route or router, or as the parameter
+    `lease: Annotated[Lease, Locked("item:{item_id}")]`. It sends the same commands to the lock
+    server as `LockClient.lock`. With the default scope, it also makes one round trip when the
+    handler returns, to confirm the lease. If one HTTP request uses several `Locked` dependencies
     with equal arguments, they share one lease.
 
     During a request, the dependency can raise `LockTimeout`, `ServerUnreachable`, `LeaseLostError`,
@@ -167,17 +187,19 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
             For example, if the parameter is an `int`, `042` and `42` refer to the same lock.
         wait_timeout: The maximum time to wait for the lock in seconds. It must be finite and at
             least 0.
-        scope: When to release the lock. With `"function"`, the lock is released before the
-            response is sent, so a lost lease produces an error response. With `"request"`, the
-            lock is held until a streaming response and any background tasks have finished. If the
-            lease is lost during streaming, the response is aborted.
+        scope: When to release the lock. With `"request"`, the lock is held until the response, its
+            background tasks and every dependency with `yield` have finished, so it covers a commit
+            in such a dependency. If the lease is lost during streaming, the response is aborted.
+            With `"function"`, the lock is released when the handler returns, before any of these.
+            In both cases, a lease that was lost in the handler produces an error response.
         locks: The client to use instead of the one passed to `install`.
         options: Keyword arguments for `LockClient.lock`. For a synchronous (`def`) endpoint,
             `on_lost` defaults to `"raise"`, because the endpoint runs in a thread that cannot be
             cancelled.
 
     Raises:
-        TypeError, ValueError: An argument is invalid. If a template field is not a path parameter,
+        TypeError, ValueError: An argument is invalid, or a parameter of the `name` dependency has
+            neither an annotation nor a default. If a template field is not a path parameter,
             `ValueError` is not raised until the first request, when the route becomes known.
     """
     if wait_timeout in (None, math.inf):
@@ -196,7 +218,36 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
     # Validate the options now rather than during a request, by creating a lock on a temporary
     # client that never connects.
     LockClient.from_url("redis://").lock("options are checked here", **options)
-    return Depends(_make_lease_dependency(name, locks, tuple(sorted(options.items()))), scope=scope)
+    return Depends(_make_lease_dependency(name, scope, locks, tuple(sorted(options.items()))))
+
+
+@dataclass(frozen=True)
+class _ReleaseMiddleware:
+    """Releases the locks of a request after everything else has finished.
+
+    FastAPI closes dependencies in reverse order, so no dependency can be sure to finish last.
+    """
+
+    app: ASGIApp
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        # A server may copy the context variables of the connection's previous request.
+        request_leases.set(())
+        async with contextlib.AsyncExitStack() as releases:
+            scope[_RELEASES_KEY] = releases
+            await self.app(scope, receive, send)
+
+
+async def _release_after_response(lease: Lease) -> None:
+    """Release the lease. The response has been sent, so a failure or a loss can only be logged."""
+    try:
+        if lease.is_held:
+            async with lease:  # Unlike `release`, this reports a loss that the server discovers.
+                pass
+        else:
+            await lease.release()
+    except LockError as error:
+        _log.warning("After the response was sent: %s", error, extra={"lock_name": lease.name})
 
 
 @dataclass(frozen=True)
@@ -254,30 +305,28 @@ def _make_error_handlers(
 
 @functools.lru_cache(maxsize=1024)
 def _make_lease_dependency(
-    name: str | Callable[..., Any], locks: LockClient | None, options: tuple[tuple[str, Any], ...]
-) -> Callable[..., AsyncIterator[Lease]]:
-    """Build the dependency function that acquires the lock and yields its lease.
+    name: str | Callable[..., Any],
+    scope: Literal["function", "request"],
+    locks: LockClient | None,
+    options: tuple[tuple[str, Any], ...],
+) -> Callable[..., Awaitable[Lease]]:
+    """Build the dependency function that provides the lease.
 
     The result is cached, so `Locked` calls with equal arguments get the same function. FastAPI then
     runs that function only once per request.
     """
-    name_dependency = PathNameTemplate(name) if isinstance(name, str) else name
-    if not callable(name_dependency):
-        raise TypeError(
-            "'name' must be a template such as 'invoice:{invoice_id}', or a FastAPI dependency "
-            f"that returns the lock name; got {describe_value(name)}"
-        )
+    name_dependency = _make_name_dependency(name)
 
     async def get_explicit_client() -> LockClient | None:
         return locks
 
     client_dependency = get_lock_client if locks is None else get_explicit_client
 
-    async def hold_lock(
+    async def get_lock(
         _connection: HTTPConnection,
         _name: Annotated[str, Depends(name_dependency)],
         _client: Annotated[LockClient, Depends(client_dependency)],
-    ) -> AsyncIterator[Lease]:
+    ) -> Lock:
         try:
             validate_stable_name(_name)
         except ValueError as error:
@@ -289,10 +338,77 @@ def _make_lease_dependency(
             # request would close dependencies that the thread is still using. By default, let the
             # endpoint finish even if the lease is lost.
             lock_options.setdefault("on_lost", "raise")
-        async with _client.lock(_name, **lock_options).acquire() as lease:
+        return _client.lock(LiteralName(_name), **lock_options)
+
+    hold = _hold_for_request(get_lock) if scope == "request" else _hold_for_handler(get_lock)
+
+    # FastAPI does not let a dependency with `yield`, such as a session, depend directly on one with
+    # function scope. This function has no scope, so it can be used anywhere.
+    async def get_lease(_lease: Annotated[Lease, Depends(hold, scope="function")]) -> Lease:
+        return _lease
+
+    return get_lease
+
+
+def _hold_for_handler(get_lock: Callable[..., Any]) -> Callable[..., AsyncIterator[Lease]]:
+    async def hold_lock(_lock: Annotated[Lock, Depends(get_lock)]) -> AsyncIterator[Lease]:
+        async with _lock as lease:
             yield lease
 
     return hold_lock
+
+
+def _hold_for_request(get_lock: Callable[..., Any]) -> Callable[..., AsyncIterator[Lease]]:
+    async def hold_lock(
+        _connection: HTTPConnection, _lock: Annotated[Lock, Depends(get_lock)]
+    ) -> AsyncIterator[Lease]:
+        """Acquire the lock, and stop the response and its background tasks if it is lost."""
+        releases: contextlib.AsyncExitStack | None = _connection.scope.get(_RELEASES_KEY)
+        if releases is None:
+            raise RuntimeError(
+                "Call aiodlock.fastapi.install(app, locks) for this app first. Locked needs the "
+                "middleware that install() adds, to hold the lock until the request has finished."
+            )
+        lease = await _lock.acquire()
+        releases.push_async_callback(_release_after_response, lease)
+        async with InnerBlock(lease):
+            yield lease
+
+    async def confirm_lease(
+        _lease: Annotated[Lease, Depends(hold_lock, scope="request")],
+    ) -> AsyncIterator[Lease]:
+        """Report a lost lease when the handler returns, before the response and the commit."""
+        try:
+            async with InnerBlock(_lease):
+                yield _lease
+                # The shortest extension finds a loss that the watchdog has not seen yet. If the
+                # server does not answer, the lease is still valid until its deadline.
+                if _lease.is_held:
+                    with contextlib.suppress(ServerUnreachable, NotAllowedError):
+                        await _lease.extend(MIN_TTL_S)
+        finally:
+            # Not earlier, because a task that the handler starts may wait for the request to end.
+            request_leases.set((*request_leases.get(), get_controller(_lease)))
+
+    return confirm_lease
+
+
+def _make_name_dependency(name: str | Callable[..., Any]) -> Callable[..., Any]:
+    if isinstance(name, str):
+        return PathNameTemplate(name)
+    if not callable(name):
+        raise TypeError(
+            "'name' must be a template such as 'invoice:{invoice_id}', or a FastAPI dependency "
+            f"that returns the lock name; got {describe_value(name)}"
+        )
+    for parameter in get_signature(name).parameters.values():
+        if parameter.annotation is parameter.empty and parameter.default is parameter.empty:
+            raise TypeError(
+                f"The parameter {parameter.name!r} of the name function has no annotation, so "
+                "FastAPI would pass it unparsed text, and '042' and '42' would use different "
+                "locks. Use a template such as 'invoice:{invoice_id}', or an annotated function."
+            )
+    return name
 
 
 def _is_async(function: Callable[..., Any]) -> bool:

@@ -40,7 +40,8 @@ class PathNameTemplate:
                 raise ValueError(
                     f"The lock name template {self._text!r} uses {{{name}}}, which is not a path "
                     "parameter of this route "
-                    f"(path parameters: {', '.join(path_params) or 'none'})"
+                    f"(path parameters: {', '.join(path_params) or 'none'}). To use the query "
+                    "string or the body, pass a dependency that returns the name."
                 )
         return self._template.render(
             (), {name: _convert_route_param(_connection, name) for name in self._fields}

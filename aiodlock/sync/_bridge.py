@@ -38,6 +38,7 @@ def acquire(
     lock.
     """
     check_no_running_loop(name)
+    background_loop.remember_caller()
     call = Call(function)
     try:
         return call.result()

@@ -20,8 +20,8 @@ from .._core import background_loop
 from .._core.credentials import Password
 from .._core.events import Observer
 from .._core.options import BaseLockOptions
-from .._core.tasks import get_current_owner
 from .._core.tokens import HandOverTicket
+from .._core.validation import LiteralName, warn_if_template
 from .._recipes.decorators import make_blocking_lock_decorator
 from ._lock import Lease, LeaseFactory, Lock, MultiLock
 
@@ -163,6 +163,7 @@ class LockClient:
             TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: `hold_at_least` is given and the backend is ZooKeeper.
         """
+        name = warn_if_template(name)
         return Lock(self._async_client.lock(name, **_forward_to_lock(options)), self._lease_factory)
 
     def reader(self, name: str, **options: Unpack[BaseLockOptions]) -> Lock:
@@ -176,6 +177,7 @@ class LockClient:
             TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: The backend is etcd or ZooKeeper.
         """
+        name = warn_if_template(name)
         return Lock(
             self._async_client.reader(name, **_forward_to_lock(options)), self._lease_factory
         )
@@ -191,6 +193,7 @@ class LockClient:
             TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: The backend is etcd or ZooKeeper.
         """
+        name = warn_if_template(name)
         return Lock(
             self._async_client.writer(name, **_forward_to_lock(options)), self._lease_factory
         )
@@ -207,6 +210,7 @@ class LockClient:
             TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: The backend is Redlock, etcd or ZooKeeper.
         """
+        name = warn_if_template(name)
         semaphore = self._async_client.semaphore(name, permits=permits, **_forward_to_lock(options))
         return Lock(semaphore, self._lease_factory)
 
@@ -227,6 +231,7 @@ class LockClient:
         Raises:
             TypeError, ValueError: An argument is invalid.
         """
+        names = tuple(map(warn_if_template, names))
         make_lock = functools.partial(self._async_client.all, *names, **_forward_to_lock(options))
         return MultiLock(make_lock, self._lease_factory)
 
@@ -269,12 +274,15 @@ class LockClient:
 
         Raises:
             TypeError: An option has the wrong type, or the decorated function is async or a
-                generator. The body of such a function would run after the lock is released.
+                generator. The body of such a function would run after the lock is released. Also
+                raised for an object other than a function, such as a Celery task.
             ValueError: A template field is not a parameter of the decorated function, or an option
                 is out of range.
         """
         self.lock("options are checked here", **options)
-        return make_blocking_lock_decorator(name, functools.partial(self.lock, **options))
+        return make_blocking_lock_decorator(
+            name, lambda text: self.lock(LiteralName(text), **options)
+        )
 
     def close(self) -> None:
         """Close the client, releasing its locks and closing its connections.
@@ -359,12 +367,15 @@ def _release_leases_at_exit() -> None:
     The clients stay open, because daemon threads and other exit handlers may still use them.
     """
     runtimes = [runtime for runtime in map(get_runtime, _async_clients.copy()) if runtime]
+    current_thread = background_loop.get_current_thread()
 
     async def release() -> None:
         for runtime in runtimes:
             for controller in runtime.list_controllers():
                 owner = controller.owner or controller.acquiring_thread
-                if owner is get_current_owner() or background_loop.has_finished(owner):
+                if isinstance(owner, background_loop.Caller) and (
+                    owner.thread is current_thread or owner.has_finished
+                ):
                     runtime.background.start(
                         controller.release_on_exit(), "releasing", controller.name
                     )

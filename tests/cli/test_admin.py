@@ -105,12 +105,12 @@ async def test_ls_omits_free_locks(cli: CliRunner, locks: LockClient) -> None:
 @pytest.mark.parametrize(
     ("pattern", "found"),
     [
-        ("*", ["a[b]*", "a\\b", "job:1", "job:2", "{x}%"]),
+        ("*", ["a[b]*", "a\\b", "job:1", "job:2", "{1}%"]),
         ("job:?", ["job:1", "job:2"]),
         ("job:[!1]", ["job:2"]),
         ("job:[^1]", ["job:2"]),
         ("job:1", ["job:1"]),
-        ("{*", ["{x}%"]),
+        ("{*", ["{1}%"]),
         ("a[[]b]*", ["a[b]*"]),
         ("job", []),
     ],
@@ -120,7 +120,7 @@ async def test_ls_filters_by_pattern(
 ) -> None:
     """Patterns use shell syntax, even if names or the prefix contain special characters."""
     locks = make_client(prefix="app[1]*:")
-    async with locks.all("a[b]*", "a\\b", "job:1", "job:2", "{x}%"):
+    async with locks.all("a[b]*", "a\\b", "job:1", "job:2", "{1}%"):
         result = await cli("ls", pattern, "--json", "--prefix", "app[1]*:")
     assert get_lock_names(result.json) == found
 

@@ -788,7 +788,7 @@ async def names_may_contain_special_characters(harness: BackendHarness) -> None:
     `{` is encoded as `%7B`, so the names include both to check that their keys do not collide.
     """
     client, other_client = await new_client_pair(harness)
-    names = ["{", "}", "{a}", "%", "%7B", "%257B", " ", "\0", "\r\n", "*", "[a-z]?", "n:queue"]
+    names = ["{", "}", "{1}", "%", "%7B", "%257B", " ", "\0", "\r\n", "*", "[a-z]?", "n:queue"]
     names += ["a/b:1'\"\\$5", "e\u0301", "é", "鍵", "🔒", "a" * 512]
     leases = await asyncio.gather(*(client.lock(name).acquire(wait_timeout=5) for name in names))
     assert [lease.name for lease in leases] == names

@@ -121,7 +121,7 @@ CLIENT_OPTIONS = (
         (Term.check, "(self, min_left=0.0)"),
         (Term.wait_ended, "async (self)"),
         (Lock.acquire, "(self, *, wait_timeout=Ellipsis)"),
-        (Lock.try_acquire, "async (self, *, wait_timeout=0.0)"),
+        (Lock.try_acquire, "async (self, *, wait_timeout=Ellipsis)"),
         (Lock.inspect, "async (self)"),
         (Lock.break_lock, "async (self, *, fencing_token=None)"),
         (Lease.check, "(self, min_left=0.0)"),
@@ -963,7 +963,7 @@ async def test_locked_rejects_values_that_contain_a_memory_address(
     assert await redis.keys() == []
 
 
-@pytest.mark.parametrize("template", ["orders:{order}", "{{orders}}:{order}"])
+@pytest.mark.parametrize("template", ["orders:{order}", "{{all orders}}:{order}"])
 async def test_locked_ignores_the_repr_of_a_value_that_is_formatted_with_str(
     locks: LockClient, template: str
 ) -> None:

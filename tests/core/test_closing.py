@@ -661,11 +661,29 @@ def test_program_exits_silently_with_an_unclosed_client(server: LockServer) -> N
 async def main():
     async with locks.lock("x"):
         pass
-    assert await locks.lock("x").try_acquire(wait_timeout=30)
+    lease = await locks.lock("x").try_acquire(wait_timeout=30)
+    assert await lease.release()
 asyncio.run(main())
 """
     code, stdout, errors = run_script(server, script)
     assert (code, stdout, remove_redis_py_finalizer_errors(errors)) == (0, "", "")
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize(
+    "script",
+    [
+        'async def main():\n    assert await locks.lock("x").try_acquire()\nasyncio.run(main())',
+        'import aiodlock.sync\nassert aiodlock.sync.LockClient.from_url(url).lock("x").acquire()',
+    ],
+    ids=["async", "blocking"],
+)
+def test_discarded_lease_is_reported_without_any_logging_configuration(
+    server: LockServer, script: str
+) -> None:
+    code, _, errors = run_script(server, f"\n{script}\n")
+    assert code == 0
+    assert errors.count("The lease on 'x' was discarded while held") == 1
 
 
 @pytest.mark.deep

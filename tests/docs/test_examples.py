@@ -46,20 +46,14 @@ def test_page_includes_exactly_the_example_files() -> None:
 
 
 @pytest.mark.parametrize("is_external", [False, True], ids=["embedded", "external"])
-async def test_fastapi_instances_handle_requests_in_token_order(
+async def test_fastapi_instances_sell_exactly_the_stock(
     is_external: bool, server: LockServer
 ) -> None:
-    lines = await run_example(
-        "fastapi_lock.py", **({"AIODLOCK_URL": server.url} if is_external else {})
+    *sales, total = await run_example(
+        "fastapi_inventory.py", **({"AIODLOCK_URL": server.url} if is_external else {})
     )
-    found = [
-        re.fullmatch(r"Process (\d+) charged the invoice with token (\d+)", line) for line in lines
-    ]
-    charges = [(int(match[1]), int(match[2])) for match in found if match]
-    assert len(charges) == 6
-    assert len({process for process, _ in charges}) == 2
-    tokens = [token for _, token in charges]
-    assert tokens == sorted(set(tokens))
+    assert [sale.partition(", ")[2] for sale in sales] == [f"{n} left" for n in (4, 3, 2, 1, 0)]
+    assert total == "Sold 5, rejected 15"
 
 
 async def test_fastapi_service_and_celery_worker_share_a_lock() -> None:

@@ -53,6 +53,41 @@ async def test_django_guide(tmp_path: Path) -> None:
     assert any(line.startswith("Ran 1 test ") for line in lines)
 
 
+# Records whether the lock is held when each view of the guide commits.
+DJANGO_COMMIT_SCRIPT = """
+import django, test_settings
+from django.conf import settings
+test_settings.DATABASES["default"]["ATOMIC_REQUESTS"] = True
+options = {name: value for name, value in vars(test_settings).items() if name.isupper()}
+settings.configure(**options, ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="test")
+django.setup()
+
+from django.core.management import call_command
+from django.db import connection
+from django.test import Client
+from django.urls import path
+from shop import views
+
+call_command("migrate", verbosity=0)
+invoice = views.Invoice.objects.create()
+urlpatterns = [path(f"{view.__name__}/<invoice_id>", view) for view in (views.charge, views.refund)]
+commit, was_held = connection.commit, []
+
+def record_and_commit():
+    was_held.append(views.locks.lock(f"invoice:{invoice.pk}").inspect().held)
+    commit()
+
+connection.commit = record_and_commit
+print([Client().post(f"/{view}/{invoice.pk}").json() for view in ("charge", "refund")], was_held)
+"""
+
+
+async def test_django_views_commit_under_their_lock_despite_atomic_requests(tmp_path: Path) -> None:
+    write_project("django.md", tmp_path, DJANGO_FILES)
+    lines = await check_output("-c", DJANGO_COMMIT_SCRIPT, cwd=tmp_path)
+    assert lines[-1] == "[{'paid': True}, {'refunded': True}] [True, True]"
+
+
 async def test_celery_guide(tmp_path: Path) -> None:
     write_project("celery.md", tmp_path, {})
     lines = await check_output(

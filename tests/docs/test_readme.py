@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import runpy
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 from fastapi.testclient import TestClient
@@ -14,6 +15,8 @@ from conftest import DOCS_REDIS_URL
 from tests.support.processes.base import ROOT, check_output, extract_code_blocks
 
 pytestmark = pytest.mark.realtime
+
+BUY_PATH = "/items/1/buy"
 
 
 def load_example(heading: str, server: LockServer) -> str:
@@ -27,13 +30,21 @@ async def test_try_lock_example_gives_up_while_lock_is_held(server: LockServer) 
         assert await check_output("-c", source) == ["The report is already being built"]
 
 
-def test_fastapi_example_locks_and_releases(server: LockServer, tmp_path: Path) -> None:
-    path = tmp_path / "app.py"
-    path.write_text(load_example("### Lock a FastAPI route", server))
-    with TestClient(runpy.run_path(str(path))["app"]) as client:
-        first, second = (client.post("/invoices/42/charge").json() for _ in range(2))
-    assert first["invoice_id"] == second["invoice_id"] == 42
-    assert first["fencing_token"] < second["fencing_token"]
+@pytest.mark.parametrize(
+    ("page", "heading"),
+    [("README.md", "### Lock a FastAPI route"), ("README.zh-CN.md", "### 给 FastAPI 接口加锁")],
+    ids=["English", "Chinese"],
+)
+def test_fastapi_example_sells_exactly_its_stock(
+    server: LockServer, tmp_path: Path, page: str, heading: str
+) -> None:
+    (source,) = extract_code_blocks(f"../{page}", heading)
+    source = source.replace(DOCS_REDIS_URL, server.url).replace("shop.db", f"{tmp_path}/shop.db")
+    namespace: dict[str, Any] = {"__name__": "__main__"}
+    exec(compile(source, page, "exec", dont_inherit=True), namespace)
+    with TestClient(namespace["app"]) as client, ThreadPoolExecutor(5) as pool:
+        statuses = [response.status_code for response in pool.map(client.post, [BUY_PATH] * 5)]
+    assert sorted(statuses) == [200, 200, 200, 410, 410]
 
 
 @pytest.mark.parametrize("name", ["README.md", "README.zh-CN.md"])

@@ -75,6 +75,13 @@ async def site(app: FastAPI) -> AsyncIterator[RunningApp]:
         yield running
 
 
+@pytest.fixture
+async def client(app: FastAPI) -> AsyncIterator[httpx2.AsyncClient]:
+    """Yield a client whose requests return only when the app has finished and released."""
+    async with asgi_client(app) as direct:
+        yield direct
+
+
 async def _is_free(redis: Redis) -> bool:
     return await leftover_keys(redis) == []
 
@@ -258,7 +265,8 @@ async def test_unknown_template_field_raises_on_first_request(app: FastAPI, redi
     app.get("/{invoice_id}")(make_echo_handler("i:{invoice_id}:{year}", invoice_id=int, year=int))
     expected = (
         "The lock name template 'i:{invoice_id}:{year}' uses {year}, which is not a path "
-        "parameter of this route (path parameters: invoice_id)"
+        "parameter of this route (path parameters: invoice_id). To use the query string or the "
+        "body, pass a dependency that returns the name."
     )
     async with asgi_client(app) as client:
         with pytest.raises(ValueError, match=re.escape(expected)):
@@ -305,6 +313,8 @@ async def test_non_string_name_raises_type_error(app: FastAPI) -> None:
         (TypeError, "a", {"timeout": 5}),
         (TypeError, "a", {"locks": "redis://localhost"}),
         (TypeError, 42, {}),
+        (TypeError, lambda id: f"order:{id}", {}),
+        (TypeError, lambda request: request.url.path, {}),
         *((ValueError, name, {}) for name in ("", "a:{}", "a:{0}", "a:{b[0]}", "a:{b")),
     ],
 )
@@ -411,7 +421,7 @@ async def test_request_that_loses_its_lock_is_cancelled_and_gets_409(
         else:
             await locks.aclose()
         response = await request
-        assert await leftover_keys(redis) == []
+        await wait_until(partial(_is_free, redis))
     assert response.status_code == status
     if end != "done":
         assert response.json() == {"detail": "The lock was lost while processing the request."}
@@ -447,7 +457,7 @@ async def test_handler_exception_takes_precedence_over_lost_lease(
 
     response = await site.get("/42")
     assert (response.status_code, response.json()) == (402, {"detail": "no money"})
-    assert await leftover_keys(redis) == []
+    await wait_until(partial(_is_free, redis))
 
 
 async def test_lock_timeout_inside_handler_gets_423(
@@ -577,7 +587,7 @@ def test_import_fails_on_fastapi_without_dependency_scopes(monkeypatch: pytest.M
 
 
 async def test_handler_with_two_locks_releases_first_if_second_is_held(
-    app: FastAPI, site: RunningApp, redis: Redis, locks: LockClient
+    app: FastAPI, client: httpx2.AsyncClient, redis: Redis, locks: LockClient
 ) -> None:
     @app.get("/{source}/to/{target}")
     async def transfer(
@@ -588,11 +598,11 @@ async def test_handler_with_two_locks_releases_first_if_second_is_held(
     ) -> list[str]:
         return await leftover_keys(redis)
 
-    both = (await site.get("/1/to/2")).json()
+    both = (await client.get("/1/to/2")).json()
     assert both == ["aiodlock:{account:1}", "aiodlock:{account:2}"]
     assert await leftover_keys(redis) == []
     async with locks.lock("account:2"):
-        assert (await site.get("/1/to/2")).status_code == 423
+        assert (await client.get("/1/to/2")).status_code == 423
         assert await leftover_keys(redis) == ["aiodlock:{account:2}"]
 
 

@@ -65,9 +65,9 @@ async def assert_times_out(locks: LockClient, *names: str, wait_timeout: float) 
 
 async def test_locks_are_acquired_in_byte_order(locks: LockClient, redis: Redis) -> None:
     """The order does not depend on the arguments, and programs in any language can reproduce it."""
-    names = ["b", "a", "ä", "Z", "a", "\U0001f512", "\uffff", "{x}"]
+    names = ["b", "a", "ä", "Z", "a", "\U0001f512", "\uffff", "{1}"]
     all_locks = locks.all(*names)
-    assert all_locks.names == ("Z", "a", "b", "{x}", "ä", "\uffff", "\U0001f512")
+    assert all_locks.names == ("Z", "a", "b", "{1}", "ä", "\uffff", "\U0001f512")
     async with all_locks as leases:
         assert tuple(leases) == all_locks.names
         tokens = list(leases.fencing_tokens.values())

@@ -10,12 +10,16 @@ from concurrent.futures import ThreadPoolExecutor
 
 import anyio
 import pytest
+from redis.asyncio import Redis
 
 from aiodlock import Lease, LeaseLostError, LockClient, run_in_thread
 from aiodlock.testing import LockServer, lose_lease
 from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
+from tests.support.processes.base import run_script
 
 pytestmark = pytest.mark.realtime
+
+MAX_THREADS = 40
 
 
 class BlockingWork:
@@ -114,7 +118,7 @@ async def test_cancellation_skips_a_queued_function_and_logs_a_failure(
         work.block()
         raise OSError("disk full")
 
-    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+    others = asyncio.gather(*(run_in_thread(work.finish.wait) for _ in range(MAX_THREADS - 1)))
     skipped = threading.Event()
     running, queued = (asyncio.create_task(run_in_thread(f)) for f in (fail, skipped.set))
     await wait_until(work.started.is_set)
@@ -123,6 +127,7 @@ async def test_cancellation_skips_a_queued_function_and_logs_a_failure(
     await wait_until(queued.cancelled)
     work.finish.set()
     await wait_until(running.cancelled)
+    await others
     assert not await run_in_thread(skipped.is_set)
     assert caplog.messages == [
         "The function passed to run_in_thread() failed after its caller was cancelled: disk full"
@@ -155,3 +160,32 @@ async def test_lease_can_be_extended_while_asyncio_run_shuts_down(
     work.finish.set()
     await program
     assert lease.state == "released"
+
+
+async def test_client_reconnects_while_every_thread_is_busy(
+    server: LockServer, redis: Redis, work: BlockingWork
+) -> None:
+    """Resolving a host name and calling a `password` function both need a thread."""
+    await redis.ping()
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+    url = f"redis://localhost:{server.port}"
+    locks = LockClient.from_url(url, password=lambda: "any", request_timeout=HANG_TIMEOUT_S / 2)
+    async with locks, locks.lock("n") as lease:
+        calls = asyncio.gather(*(work.run() for _ in range(MAX_THREADS + 1)))
+        await wait_until(work.started.is_set)
+        assert await redis.client_kill_filter(_type="normal", skipme=True)
+        await lease.extend()
+        work.finish.set()
+        await calls
+
+
+def test_forked_child_gets_its_own_threads() -> None:
+    script = """
+import asyncio, os, aiodlock
+asyncio.run(aiodlock.run_in_thread(int))
+if os.fork() == 0:
+    print(asyncio.run(asyncio.wait_for(aiodlock.run_in_thread(int, "7"), 30)), flush=True)
+    os._exit(0)
+os.wait()
+"""
+    assert run_script(script)[:2] == (0, "7\n")

@@ -9,7 +9,7 @@ import inspect
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -381,3 +381,35 @@ def test_discarded_client_leaves_a_discarded_lease_to_expire(
     with redis.Redis(port=server.port) as admin:
         block_until(lambda: "discarded" not in str(admin.client_list()))
     assert locks.lock("a").inspect().held
+
+
+@pytest.mark.parametrize("reentrant", [False, True])
+def test_reused_pool_thread_does_not_own_the_lock(locks: LockClient, reentrant: bool) -> None:
+    """Starlette runs each step of a dependency in a pool thread, with a copy of the context."""
+
+    def dependency() -> Iterator[Lease]:
+        with locks.lock("cart", reentrant=reentrant) as lease:
+            yield lease
+
+    def start_step(request: Iterator[Lease]) -> Future[Lease | None]:
+        return pool.submit(contextvars.copy_context().run, next, request, None)
+
+    with ThreadPoolExecutor(1) as pool:
+        first, second = dependency(), dependency()
+        first_lease = start_step(first).result()
+        waiting = start_step(second)
+        block_until(lambda: waiting.done() or locks.lock("cart").inspect().waiters)
+        assert not waiting.done()
+        next(first, None)
+        assert waiting.result() is not first_lease
+        start_step(second).result()
+    assert not locks.lock("cart").inspect().held
+
+
+def test_thread_with_a_copy_of_the_context_does_not_own_the_lock(locks: LockClient) -> None:
+    lock = locks.lock("n", reentrant=True)
+    with lock as lease:
+        context = contextvars.copy_context()
+        assert in_new_thread(lambda: context.run(lock.try_acquire)) is None
+        assert contextvars.copy_context().run(lock.try_acquire) is lease
+        lease.release()

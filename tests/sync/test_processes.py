@@ -162,3 +162,43 @@ with gevent.spawn(lock.acquire).get():
 print(lock.inspect().held)
 """
     assert run(server, script, first="from gevent import monkey; monkey.patch_all()") == "False\n"
+
+
+GEVENT_FIRST = "from gevent import monkey; monkey.patch_all()"
+
+
+def test_background_thread_never_runs_a_log_handler_under_gevent(server: LockServer) -> None:
+    """The handler's mutex is patched, and a native thread can wait for it forever."""
+    script = """
+import logging
+get_thread_id = monkey.get_original("_thread", "get_ident")
+thread_ids = []
+class NetworkHandler(logging.Handler):
+    def emit(self, record):
+        time.sleep(0.002)
+        thread_ids.append(get_thread_id())
+logging.getLogger().addHandler(NetworkHandler())
+lease = locks.lock("n", ttl=1.5).acquire()
+locks.lock("n").break_lock()
+lease.wait_lost()
+while not thread_ids:
+    time.sleep(0.01)
+print(thread_ids == [get_thread_id()])
+"""
+    assert run(server, script, first=GEVENT_FIRST) == "True\n"
+
+
+def test_password_function_leaks_no_file_descriptors_under_gevent(server: LockServer) -> None:
+    script = f"""
+import psutil, socket
+def get_password():
+    socket.create_connection(("localhost", {server.port})).close()
+    return "any"
+locks = LockClient.from_url(os.environ["LOCK_URL"], password=get_password, request_timeout=30)
+counts = []
+for _ in range(12):
+    with locks, locks.lock("n"):
+        counts.append(psutil.Process().num_fds())
+print(min(counts[-4:]) - max(counts[:2]))
+"""
+    assert int(run(server, script, first=GEVENT_FIRST)) <= 0

@@ -5,6 +5,8 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
+import logging
+import os
 import warnings
 import weakref
 from collections.abc import Callable, Mapping, Sequence
@@ -281,6 +283,7 @@ class _CredentialProvider(CredentialProvider):
 def from_url(url: str) -> RedisFactory:
     """Create a redis-py client from `url`, and return a factory that owns the client."""
     if url.startswith("memory://"):
+        _warn_about_memory_url(os.getpid())
         client_factory = functools.partial(_create_memory_client, url.removeprefix("memory://"))
         return RedisFactory(client_factory(), client_factory=client_factory)
     parsed = parse_redis_url(url)
@@ -317,6 +320,14 @@ def create_quorum_node_factories(nodes: object) -> list[RedisFactory]:
             stacklevel=3,
         )
     return factories
+
+
+@functools.cache
+def _warn_about_memory_url(_pid: int) -> None:
+    """Log one warning per process."""
+    logging.getLogger("aiodlock").warning(
+        "memory:// is only for tests. Its locks do not exclude other processes."
+    )
 
 
 def _create_memory_client(server_name: str) -> Redis:

@@ -70,7 +70,7 @@ class ItemWorker(JobRunner):
     async def _try_acquire(self) -> Lease | None:
         self.lease = None
         try:
-            self.lease = await self._lock.try_acquire()
+            self.lease = await self._lock.try_acquire(wait_timeout=0)
         except LockError as error:
             self.acquire_error = error
         self.is_stopping = self.lease is None

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Final
 
 from aiodlock._core.backend import GraceStatus, HolderRecord, ResultRecord
+from aiodlock._core.validation import LiteralName
 from aiodlock.cli.admin.formatting import (
     LockReport,
     check_key_is_lock,
@@ -156,7 +157,7 @@ async def _break_leases(
     # also uses `failover_grace`, so pass the option on.
     failover_grace = None if grace is None else grace.failover_grace
     async with open_admin_client(args, failover_grace=failover_grace) as admin:
-        lock = admin.locks.lock(args.name)
+        lock = admin.locks.lock(LiteralName(args.name))
         if result is not None:
             await lock._discard_result(result)  # noqa: SLF001
         broken = [lease for lease in leases if await _break_lease(admin, args.name, lease)]
@@ -198,6 +199,7 @@ def _print_json_result(
 
 async def _break_lease(admin: AdminClient, name: str, lease: HolderRecord) -> bool:
     """Force-release this specific lease. Return False if it had already ended."""
+    name = LiteralName(name)
     lock = admin.locks.lock(name) if lease.access is None else admin.locks.reader(name)
     if lease.fencing_token is not None:
         return await lock.break_lock(fencing_token=lease.fencing_token)

@@ -9,6 +9,7 @@ import signal
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from aiodlock import LockClient, LockError, LockTimeout
+from aiodlock._core.validation import LiteralName
 from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.options import (
     HelpFormatter,
@@ -322,13 +323,14 @@ def _build_lock(client: LockClient, args: argparse.Namespace) -> Lock:
     }
     if args.hold_at_least is not None and (args.permits is not None or args.reader or args.writer):
         raise ValueError("--hold-at-least cannot be combined with --permits, --reader or --writer")
+    name = LiteralName(args.name)
     if args.permits is not None:
-        return client.semaphore(args.name, permits=args.permits, **options)
+        return client.semaphore(name, permits=args.permits, **options)
     if args.reader:
-        return client.reader(args.name, **options)
+        return client.reader(name, **options)
     if args.writer:
-        return client.writer(args.name, **options)
-    return client.lock(args.name, hold_at_least=args.hold_at_least, **options)
+        return client.writer(name, **options)
+    return client.lock(name, hold_at_least=args.hold_at_least, **options)
 
 
 def _parse_exit_code(text: str) -> int:

@@ -237,6 +237,11 @@ class Multiplexer(asyncio.Protocol):
             return True
         if isinstance(reply, Exception) and not _requires_reconnect(reply):
             return False
+        if isinstance(reply, AuthenticationError) and not self.has_replied:
+            # The login is missing or was rejected, so a new connection would not help. With RESP2,
+            # some servers say so only in the reply to the first script.
+            for rejected in (call, *self._pending):
+                rejected.resolve(reply)
         # The reply is either an error that requires a new connection (for example, after failed
         # authentication or a failover), or it is malformed, which suggests that a proxy has mixed
         # up the replies. In both cases, close the connection. All other pending calls then fail

@@ -1,0 +1,411 @@
+"""With the default scope, `Locked` covers everything that a request does, including its commit."""
+
+# No `from __future__ import annotations`: FastAPI must evaluate annotations of nested functions.
+
+import asyncio
+import contextvars
+import importlib.util
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Annotated, Any
+
+import pytest
+from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Request, WebSocket
+from fastapi.testclient import TestClient
+from redis import Redis as BlockingRedis
+from redis.asyncio import Redis
+from starlette.responses import Response
+
+from aiodlock import Lease, LockClient, sync
+from aiodlock.fastapi import Locked
+from aiodlock.testing import LockServer
+from tests.conftest import MakeClient
+from tests.integrations.fastapi_apps import PassThroughMiddleware, asgi_client, create_app
+from tests.support.proxy import ChaosProxy
+from tests.support.redis.keys import leftover_keys
+
+KEY = "aiodlock:{item}"
+
+either_order = pytest.mark.parametrize("order", ["lock first", "session first"])
+
+
+def declare(order: str, session: Callable[..., Any], **options: Any) -> list[Any]:
+    dependencies = [Locked("item", **options), Depends(session)]
+    return dependencies if order == "lock first" else dependencies[::-1]
+
+
+class Counter:
+    """A value with transactions: a write becomes visible when the session's dependency ends."""
+
+    def __init__(self) -> None:
+        self.value = 0
+        self.outcomes: list[str] = []
+
+    async def session(self) -> AsyncIterator[list[int]]:
+        writes: list[int] = []
+        try:
+            yield writes
+        except Exception:
+            self.outcomes.append("rollback")
+            raise
+        await asyncio.sleep(0.01)
+        self.value = writes[-1] if writes else self.value
+        self.outcomes.append("commit")
+
+    async def increment(self) -> None:
+        value = self.value
+        await asyncio.sleep(0.01)
+        self.value = value + 1
+
+
+@pytest.fixture
+def counter() -> Counter:
+    return Counter()
+
+
+@pytest.fixture
+def app(locks: LockClient) -> FastAPI:
+    return create_app(locks)
+
+
+async def post_concurrently(app: FastAPI, count: int = 1, path: str = "/") -> list[int]:
+    async with asgi_client(app) as client:
+        responses = await asyncio.gather(*(client.post(path) for _ in range(count)))
+    return [response.status_code for response in responses]
+
+
+@either_order
+@pytest.mark.parametrize("setup", ["plain", "middleware", "mounted"])
+async def test_lock_covers_the_commit_of_a_session_dependency(
+    app: FastAPI, locks: LockClient, redis: Redis, counter: Counter, order: str, setup: str
+) -> None:
+    @app.post("/", dependencies=declare(order, counter.session))
+    async def increment(writes: Annotated[list[int], Depends(counter.session)]) -> None:
+        writes.append(counter.value + 1)
+
+    if setup == "middleware":
+        app.add_middleware(PassThroughMiddleware)
+    elif setup == "mounted":
+        app, inner = create_app(locks), app
+        app.mount("/", inner)
+    assert await post_concurrently(app, 10) == [200] * 10
+    assert counter.value == 10
+    assert await leftover_keys(redis) == []
+
+
+async def test_lock_covers_a_commit_in_http_middleware(app: FastAPI, counter: Counter) -> None:
+    @app.middleware("http")
+    async def commit(request: Request, call_next: Callable[..., Awaitable[Response]]) -> Response:
+        response = await call_next(request)
+        await asyncio.sleep(0.01)
+        counter.value = request.state.value
+        return response
+
+    @app.post("/", dependencies=[Locked("item")])
+    async def increment(request: Request) -> None:
+        request.state.value = counter.value + 1
+
+    assert await post_concurrently(app, 10) == [200] * 10
+    assert counter.value == 10
+
+
+async def test_lock_covers_a_background_task(app: FastAPI, counter: Counter) -> None:
+    @app.post("/", dependencies=[Locked("item")])
+    async def increment(background: BackgroundTasks) -> None:
+        background.add_task(counter.increment)
+
+    assert await post_concurrently(app, 10) == [200] * 10
+    assert counter.value == 10
+
+
+@pytest.mark.skipif(
+    not importlib.util.find_spec("fastapi.sse"), reason="this FastAPI has no routes that yield"
+)
+async def test_lock_covers_a_route_that_yields(app: FastAPI, counter: Counter) -> None:
+    @app.post("/", dependencies=[Locked("item")])
+    async def increment() -> AsyncIterator[int]:
+        await counter.increment()
+        yield counter.value
+
+    assert await post_concurrently(app, 10) == [200] * 10
+    assert counter.value == 10
+
+
+async def test_session_can_depend_on_the_lease(app: FastAPI, redis: Redis) -> None:
+    """For example, to claim a fence at the start of its transaction."""
+    states = []
+
+    async def session(lease: Annotated[Lease, Locked("item")]) -> AsyncIterator[None]:
+        yield
+        states.append((lease.state, await redis.exists(KEY)))
+
+    app.post("/", dependencies=[Depends(session)])(Counter().increment)
+    assert await post_concurrently(app) == [200]
+    assert states == [("held", 1)]
+
+
+async def test_dependency_that_is_declared_first_runs_before_the_lock_is_acquired(
+    app: FastAPI, locks: LockClient
+) -> None:
+    async def authenticate() -> None:
+        raise HTTPException(401)
+
+    app.post("/", dependencies=[Depends(authenticate), Locked("item")])(Counter().increment)
+    async with locks.lock("item"):
+        assert await post_concurrently(app) == [401]
+
+
+# Lost leases
+
+
+@either_order
+@pytest.mark.parametrize("sleep_s", [0, 60], ids=["unnoticed", "noticed by the watchdog"])
+async def test_lease_lost_in_the_handler_gives_409_and_a_rollback(
+    app: FastAPI, redis: Redis, counter: Counter, order: str, sleep_s: float
+) -> None:
+    @app.post("/", dependencies=declare(order, counter.session))
+    async def handler() -> None:
+        await redis.delete(KEY)
+        await asyncio.sleep(sleep_s)
+
+    assert await post_concurrently(app) == [409]
+    assert counter.outcomes == ["rollback"]
+
+
+@either_order
+@pytest.mark.realtime
+async def test_lease_lost_in_a_blocking_handler_gives_409_and_a_rollback(
+    app: FastAPI, server: LockServer, order: str
+) -> None:
+    outcomes = []
+
+    def session() -> Iterator[None]:
+        try:
+            yield
+            outcomes.append("commit")
+        except Exception:
+            outcomes.append("rollback")
+            raise
+
+    @app.post("/", dependencies=declare(order, session))
+    def handler() -> None:
+        with BlockingRedis.from_url(server.url) as admin:
+            assert admin.delete(KEY)
+
+    assert await post_concurrently(app) == [409]
+    assert outcomes == ["rollback"]
+
+
+async def test_lease_lost_during_the_commit_is_logged(
+    app: FastAPI, redis: Redis, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def session() -> AsyncIterator[None]:
+        yield
+        await redis.delete(KEY)
+
+    app.post("/", dependencies=declare("session first", session))(Counter().increment)
+    assert await post_concurrently(app) == [200]
+    (message,) = caplog.messages
+    assert message.startswith("After the response was sent: Lost the lease on 'item'")
+
+
+async def test_outage_during_the_confirmation_does_not_fail_a_valid_lease(
+    make_client: MakeClient, proxy: ChaosProxy, counter: Counter, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = create_app(make_client(proxy.url))
+
+    @app.post("/", dependencies=declare("lock first", counter.session))
+    async def handler() -> None:
+        proxy.black_hole()
+
+    assert await post_concurrently(app) == [200]
+    assert counter.outcomes == ["commit"]
+    assert "Failed to release lock 'item'" in caplog.text
+
+
+async def test_confirmation_costs_one_request_and_does_not_prolong_the_lease(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis
+) -> None:
+    app, ttls = create_app(make_client(proxy.url)), []
+
+    async def session() -> AsyncIterator[None]:
+        yield
+        ttls.append(await redis.pttl(KEY))
+
+    @app.post("/", dependencies=declare("lock first", session, ttl=10, auto_extend=False))
+    async def handler() -> None:
+        await asyncio.sleep(4)
+
+    await post_concurrently(app)  # Load the scripts.
+    proxy.requests.clear()
+    assert await post_concurrently(app) == [200]
+    assert proxy.requests == {"EVALSHA": 3}
+    assert ttls[-1] == pytest.approx(6000, abs=10)
+
+
+# Failures
+
+
+@either_order
+@pytest.mark.parametrize("where", ["handler", "background", "commit"])
+async def test_failure_propagates_and_leaves_no_lock(
+    app: FastAPI, redis: Redis, order: str, where: str
+) -> None:
+    async def fail_in(step: str) -> None:
+        if step == where:
+            raise OSError(step)
+
+    async def session() -> AsyncIterator[None]:
+        yield
+        await fail_in("commit")
+
+    @app.post("/", dependencies=declare(order, session))
+    async def handler(background: BackgroundTasks) -> None:
+        background.add_task(fail_in, "background")
+        await fail_in("handler")
+
+    with pytest.raises(OSError, match=where):
+        await post_concurrently(app)
+    assert await leftover_keys(redis) == []
+
+
+@pytest.mark.parametrize("how", ["release", "hand_over"])
+async def test_handler_can_end_its_lease(app: FastAPI, redis: Redis, how: str) -> None:
+    @app.post("/")
+    async def handler(lease: Annotated[Lease, Locked("item")]) -> None:
+        await (lease.release() if how == "release" else lease.hand_over(within=60))
+
+    assert await post_concurrently(app) == [200]
+    assert await redis.exists(KEY) == (how == "hand_over")
+
+
+async def test_explicit_client_without_install_raises_before_it_locks(
+    locks: LockClient, redis: Redis
+) -> None:
+    app = FastAPI()
+    app.post("/", dependencies=[Locked("item", locks=locks)])(Counter().increment)
+    with pytest.raises(RuntimeError, match=r"Call aiodlock.fastapi.install\(app, locks\)"):
+        await post_concurrently(app)
+    assert await redis.keys() == []
+
+
+@either_order
+def test_websocket_holds_its_lock_until_its_session_has_ended(
+    server: LockServer, order: str
+) -> None:
+    app, was_held = create_app(LockClient.from_url(server.url)), []
+
+    def session() -> Iterator[None]:
+        yield
+        was_held.append(admin.exists(KEY))
+
+    @app.websocket("/", dependencies=declare(order, session))
+    async def handler(websocket: WebSocket) -> None:
+        await websocket.accept()
+
+    async def connect_and_disconnect() -> None:
+        async def receive() -> dict[str, str]:
+            return {"type": "websocket.connect"}
+
+        async def send(message: object) -> None: ...
+
+        scope = {"type": "websocket", "path": "/", "query_string": b"", "headers": []}
+        await app(scope, receive, send)
+
+    with BlockingRedis.from_url(server.url) as admin, TestClient(app) as client:
+        assert client.portal is not None
+        client.portal.call(connect_and_disconnect)
+        assert (was_held, admin.exists(KEY)) == ([1], 0)
+
+
+# Work that takes the request's own lock
+
+
+@contextmanager
+def raises_deadlock() -> Iterator[None]:
+    with pytest.raises(RuntimeError, match=r'Deadlock: .* pass scope="function" to Locked'):
+        yield
+
+
+@pytest.mark.parametrize("how", ["directly", "with a timeout", "in a task", "with another client"])
+async def test_background_task_that_takes_the_same_lock_gets_a_deadlock_error(
+    app: FastAPI, locks: LockClient, make_client: MakeClient, redis: Redis, how: str
+) -> None:
+    async def work() -> None:
+        client = make_client() if how == "with another client" else locks
+        async with client.lock("item", wait_timeout=5 if how == "with a timeout" else None):
+            pytest.fail("the request holds the lock")
+
+    async def run() -> None:
+        await (asyncio.create_task(work()) if how == "in a task" else work())
+
+    @app.post("/", dependencies=[Locked("item")])
+    async def handler(background: BackgroundTasks) -> None:
+        background.add_task(run)
+
+    with raises_deadlock():
+        await post_concurrently(app)
+    assert await leftover_keys(redis, ignore_tombstones=True) == []
+
+
+@pytest.mark.realtime
+async def test_blocking_background_task_that_takes_the_same_lock_gets_a_deadlock_error(
+    app: FastAPI, server: LockServer
+) -> None:
+    def work() -> None:
+        with sync.LockClient.from_url(server.url) as blocking, blocking.lock("item"):
+            pytest.fail("the request holds the lock")
+
+    @app.post("/", dependencies=[Locked("item")])
+    def handler(background: BackgroundTasks) -> None:
+        background.add_task(work)
+
+    with raises_deadlock():
+        await post_concurrently(app)
+
+
+@pytest.mark.parametrize("options", [{"scope": "function"}, {"reentrant": True}], ids=str)
+async def test_background_task_can_take_the_same_lock_with_the_right_option(
+    app: FastAPI, locks: LockClient, redis: Redis, counter: Counter, options: dict[str, Any]
+) -> None:
+    @app.post("/", dependencies=[Locked("item", **options)])
+    async def handler(background: BackgroundTasks) -> None:
+        background.add_task(locks.locked("item", reentrant=True)(counter.increment))
+
+    assert await post_concurrently(app, 5) == [200] * 5
+    assert counter.value == 5
+    assert await leftover_keys(redis) == []
+
+
+async def test_task_that_the_handler_starts_waits_for_the_request_to_end(
+    app: FastAPI, locks: LockClient, counter: Counter
+) -> None:
+    tasks = []
+
+    @app.post("/", dependencies=[Locked("item")])
+    async def handler(background: BackgroundTasks) -> None:
+        tasks.append(asyncio.create_task(locks.locked("item")(counter.increment)()))
+        background.add_task(counter.increment)
+
+    assert await post_concurrently(app) == [200]
+    await tasks[0]
+    assert counter.value == 2
+
+
+async def test_request_that_inherits_the_previous_requests_context_waits_for_its_lock(
+    app: FastAPI,
+) -> None:
+    """Uvicorn can start a connection's next request from within the previous response."""
+    following: list[asyncio.Task[list[int]]] = []
+
+    async def start_next_request() -> None:
+        if not following:
+            context = contextvars.copy_context()
+            following.append(asyncio.create_task(post_concurrently(app), context=context))
+            await asyncio.sleep(1)
+
+    @app.post("/", dependencies=[Locked("item")])
+    async def handler(background: BackgroundTasks) -> None:
+        background.add_task(start_next_request)
+
+    assert await post_concurrently(app) == await following[0] == [200]
