@@ -354,7 +354,8 @@ def make_blocking_lock_decorator(
                 "If you wrote @locks.locked without parentheses, add a lock name, as in "
                 '@locks.locked("customer:{customer_id}").'
             )
-        if not (inspect.isroutine(function) or isinstance(function, functools.partial)):
+        is_function = inspect.isroutine(function) or isinstance(function, functools.partial)
+        if not is_function:
             raise TypeError(
                 f"locked() can only decorate a function; got {describe_value(function)}. Put "
                 "@locks.locked(...) below a decorator that registers the function, such as "

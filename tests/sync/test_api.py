@@ -392,7 +392,8 @@ def test_reused_pool_thread_does_not_own_the_lock(locks: LockClient, reentrant: 
             yield lease
 
     def start_step(request: Iterator[Lease]) -> Future[Lease | None]:
-        return pool.submit(contextvars.copy_context().run, next, request, None)
+        context = contextvars.copy_context()
+        return pool.submit(context.run, lambda: next(request, None))
 
     with ThreadPoolExecutor(1) as pool:
         first, second = dependency(), dependency()
