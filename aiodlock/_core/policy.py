@@ -34,9 +34,9 @@ def check_request_deadlock(current_value: str) -> None:
     for controller in request_leases.get():
         if controller.is_held and tokens.is_owned_by(current_value, controller.token):
             raise RuntimeError(
-                f"Deadlock: this request holds lock {controller.name!r} until its response, "
-                "background tasks and dependencies have finished, so they do not need to acquire "
-                'it. To release the lock when the handler returns, pass scope="function" to Locked.'
+                f"Deadlock: this request holds lock {controller.name!r} until its handler, "
+                "response and background tasks have finished, so they do not need to acquire it. "
+                'To release the lock when the handler returns, pass scope="function" to Locked.'
             )
 
 

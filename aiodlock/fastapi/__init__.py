@@ -9,7 +9,7 @@ import functools
 import inspect
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Annotated, Any, Final, Literal, cast
@@ -48,6 +48,7 @@ __all__ = ["Locked", "get_lock_client", "install", "lock_responses"]
 _log = logging.getLogger("aiodlock")
 
 _RELEASES_KEY: Final = "aiodlock.releases"  # Where the ASGI scope stores a request's releases.
+_NOT_INSTALLED_MESSAGE: Final = "Call aiodlock.fastapi.install(app, locks) for this app first"
 
 if "scope" not in inspect.signature(Depends).parameters:
     raise ImportError(
@@ -123,7 +124,7 @@ async def get_lock_client(_connection: HTTPConnection) -> LockClient:
     # `_connection` starts with an underscore so that it cannot clash with a route's path parameter.
     client: LockClient | None = getattr(_connection.app.state, "aiodlock", None)
     if client is None:
-        raise RuntimeError("Call aiodlock.fastapi.install(app, locks) for this app first")
+        raise RuntimeError(_NOT_INSTALLED_MESSAGE)
     return client
 
 
@@ -194,8 +195,8 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
             In both cases, a lease that was lost in the handler produces an error response.
         locks: The client to use instead of the one passed to `install`.
         options: Keyword arguments for `LockClient.lock`. For a synchronous (`def`) endpoint,
-            `on_lost` defaults to `"raise"`, because the endpoint runs in a thread that cannot be
-            cancelled.
+            `on_lost` defaults to `"raise"` until the endpoint returns, because it runs in a thread
+            that cannot be cancelled.
 
     Raises:
         TypeError, ValueError: An argument is invalid, or a parameter of the `name` dependency has
@@ -218,7 +219,7 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
     # Validate the options now rather than during a request, by creating a lock on a temporary
     # client that never connects.
     LockClient.from_url("redis://").lock("options are checked here", **options)
-    return Depends(_make_lease_dependency(name, scope, locks, tuple(sorted(options.items()))))
+    return _make_lease_dependency(name, scope, locks, tuple(sorted(options.items())))
 
 
 @dataclass(frozen=True)
@@ -309,8 +310,8 @@ def _make_lease_dependency(
     scope: Literal["function", "request"],
     locks: LockClient | None,
     options: tuple[tuple[str, Any], ...],
-) -> Callable[..., Awaitable[Lease]]:
-    """Build the dependency function that provides the lease.
+) -> Any:
+    """Build the dependency that provides the lease.
 
     The result is cached, so `Locked` calls with equal arguments get the same function. FastAPI then
     runs that function only once per request.
@@ -340,37 +341,30 @@ def _make_lease_dependency(
             lock_options.setdefault("on_lost", "raise")
         return _client.lock(LiteralName(_name), **lock_options)
 
-    hold = _hold_for_request(get_lock) if scope == "request" else _hold_for_handler(get_lock)
-
-    # FastAPI does not let a dependency with `yield`, such as a session, depend directly on one with
-    # function scope. This function has no scope, so it can be used anywhere.
-    async def get_lease(_lease: Annotated[Lease, Depends(hold, scope="function")]) -> Lease:
-        return _lease
-
-    return get_lease
-
-
-def _hold_for_handler(get_lock: Callable[..., Any]) -> Callable[..., AsyncIterator[Lease]]:
-    async def hold_lock(_lock: Annotated[Lock, Depends(get_lock)]) -> AsyncIterator[Lease]:
+    async def hold_for_handler(_lock: Annotated[Lock, Depends(get_lock)]) -> AsyncIterator[Lease]:
         async with _lock as lease:
             yield lease
 
-    return hold_lock
+    if scope == "function":
+        return Depends(hold_for_handler, scope="function")
+    return _hold_for_request(get_lock, cancel_on_loss=dict(options).get("on_lost") != "raise")
 
 
-def _hold_for_request(get_lock: Callable[..., Any]) -> Callable[..., AsyncIterator[Lease]]:
+def _hold_for_request(get_lock: Callable[..., Any], *, cancel_on_loss: bool) -> Any:
+    """Build the dependency for `scope="request"`. `cancel_on_loss` applies after the handler."""
+
     async def hold_lock(
         _connection: HTTPConnection, _lock: Annotated[Lock, Depends(get_lock)]
     ) -> AsyncIterator[Lease]:
         """Acquire the lock, and stop the response and its background tasks if it is lost."""
-        releases: contextlib.AsyncExitStack | None = _connection.scope.get(_RELEASES_KEY)
-        if releases is None:
-            raise RuntimeError(
-                "Call aiodlock.fastapi.install(app, locks) for this app first. Locked needs the "
-                "middleware that install() adds, to hold the lock until the request has finished."
-            )
+        if _RELEASES_KEY not in _connection.scope:
+            raise RuntimeError(_NOT_INSTALLED_MESSAGE)
         lease = await _lock.acquire()
-        releases.push_async_callback(_release_after_response, lease)
+        _connection.scope[_RELEASES_KEY].push_async_callback(_release_after_response, lease)
+        # The body of an `async def` handler may start a task that waits for the request to end. For
+        # such a handler, waiting for this lock counts as a deadlock only after it has returned.
+        if not inspect.iscoroutinefunction(_connection.scope["endpoint"]):
+            request_leases.set((*request_leases.get(), get_controller(lease)))
         async with InnerBlock(lease):
             yield lease
 
@@ -387,10 +381,16 @@ def _hold_for_request(get_lock: Callable[..., Any]) -> Callable[..., AsyncIterat
                     with contextlib.suppress(ServerUnreachable, NotAllowedError):
                         await _lease.extend(MIN_TTL_S)
         finally:
-            # Not earlier, because a task that the handler starts may wait for the request to end.
             request_leases.set((*request_leases.get(), get_controller(_lease)))
+        # A synchronous handler has now left its thread, so a later loss can prevent the commit.
+        get_controller(_lease).cancel_on_loss = cancel_on_loss
 
-    return confirm_lease
+    # FastAPI does not let a dependency with `yield`, such as a session, depend directly on one with
+    # function scope. This function has no scope, so it can be used anywhere.
+    async def get_lease(_lease: Annotated[Lease, Depends(confirm_lease, scope="function")]) -> Any:
+        return _lease
+
+    return Depends(get_lease)
 
 
 def _make_name_dependency(name: str | Callable[..., Any]) -> Callable[..., Any]:

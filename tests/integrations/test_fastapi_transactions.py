@@ -11,14 +11,16 @@ from typing import Annotated, Any
 
 import pytest
 from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Request, WebSocket
+from fastapi.exceptions import DependencyScopeError
 from fastapi.testclient import TestClient
 from redis import Redis as BlockingRedis
 from redis.asyncio import Redis
 from starlette.responses import Response
+from starlette.types import ASGIApp, Receive, Scope, Send
 
-from aiodlock import Lease, LockClient, sync
-from aiodlock.fastapi import Locked
-from aiodlock.testing import LockServer
+from aiodlock import Lease, LeaseLostError, LockClient, sync
+from aiodlock.fastapi import Locked, _make_lease_dependency, install
+from aiodlock.testing import LockServer, lose_lease
 from tests.conftest import MakeClient
 from tests.integrations.fastapi_apps import PassThroughMiddleware, asgi_client, create_app
 from tests.support.proxy import ChaosProxy
@@ -27,6 +29,9 @@ from tests.support.redis.keys import leftover_keys
 KEY = "aiodlock:{item}"
 
 either_order = pytest.mark.parametrize("order", ["lock first", "session first"])
+needs_yielding_routes = pytest.mark.skipif(
+    not importlib.util.find_spec("fastapi.sse"), reason="this FastAPI has no routes that yield"
+)
 
 
 def declare(order: str, session: Callable[..., Any], **options: Any) -> list[Any]:
@@ -65,6 +70,7 @@ def counter() -> Counter:
 
 @pytest.fixture
 def app(locks: LockClient) -> FastAPI:
+    _make_lease_dependency.cache_clear()  # A cached dependency would hide a mutation.
     return create_app(locks)
 
 
@@ -109,6 +115,37 @@ async def test_lock_covers_a_commit_in_http_middleware(app: FastAPI, counter: Co
     assert counter.value == 10
 
 
+async def test_lock_covers_a_commit_in_asgi_middleware_that_is_added_before_install(
+    locks: LockClient, counter: Counter
+) -> None:
+    def commit_middleware(inner: ASGIApp) -> ASGIApp:
+        async def call(scope: Scope, receive: Receive, send: Send) -> None:
+            await inner(scope, receive, send)
+            await asyncio.sleep(0.01)
+            counter.value = scope["value"]
+
+        return call
+
+    app = FastAPI()
+    app.add_middleware(commit_middleware)
+    install(app, locks)
+
+    @app.post("/", dependencies=[Locked("item")])
+    async def increment(request: Request) -> None:
+        request.scope["value"] = counter.value + 1
+
+    assert await post_concurrently(app, 10) == [200] * 10
+    assert counter.value == 10
+
+
+def test_session_cannot_depend_on_a_lease_that_ends_before_it(app: FastAPI) -> None:
+    async def session(lease: Annotated[Lease, Locked("a", scope="function")]) -> AsyncIterator[int]:
+        yield 0
+
+    with pytest.raises(DependencyScopeError):
+        app.post("/", dependencies=[Depends(session)])(Counter().increment)
+
+
 async def test_lock_covers_a_background_task(app: FastAPI, counter: Counter) -> None:
     @app.post("/", dependencies=[Locked("item")])
     async def increment(background: BackgroundTasks) -> None:
@@ -118,9 +155,7 @@ async def test_lock_covers_a_background_task(app: FastAPI, counter: Counter) -> 
     assert counter.value == 10
 
 
-@pytest.mark.skipif(
-    not importlib.util.find_spec("fastapi.sse"), reason="this FastAPI has no routes that yield"
-)
+@needs_yielding_routes
 async def test_lock_covers_a_route_that_yields(app: FastAPI, counter: Counter) -> None:
     @app.post("/", dependencies=[Locked("item")])
     async def increment() -> AsyncIterator[int]:
@@ -194,6 +229,24 @@ async def test_lease_lost_in_a_blocking_handler_gives_409_and_a_rollback(
 
     assert await post_concurrently(app) == [409]
     assert outcomes == ["rollback"]
+
+
+@either_order
+@pytest.mark.realtime
+async def test_lease_lost_in_a_background_task_of_a_blocking_handler_prevents_the_commit(
+    app: FastAPI, locks: LockClient, counter: Counter, order: str
+) -> None:
+    async def work() -> None:
+        await asyncio.create_task(lose_lease(locks, "item"))
+
+    @app.post("/", dependencies=declare(order, counter.session))
+    def handler(background: BackgroundTasks) -> None:
+        background.add_task(work)
+
+    with pytest.raises(RuntimeError, match="response already started") as raised:
+        await post_concurrently(app)
+    assert isinstance(raised.value.__cause__, LeaseLostError)
+    assert "commit" not in counter.outcomes
 
 
 async def test_lease_lost_during_the_commit_is_logged(
@@ -348,9 +401,10 @@ async def test_background_task_that_takes_the_same_lock_gets_a_deadlock_error(
     assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
+@pytest.mark.parametrize("where", ["handler", "background"])
 @pytest.mark.realtime
-async def test_blocking_background_task_that_takes_the_same_lock_gets_a_deadlock_error(
-    app: FastAPI, server: LockServer
+async def test_blocking_code_that_takes_the_same_lock_gets_a_deadlock_error(
+    app: FastAPI, server: LockServer, where: str
 ) -> None:
     def work() -> None:
         with sync.LockClient.from_url(server.url) as blocking, blocking.lock("item"):
@@ -358,10 +412,26 @@ async def test_blocking_background_task_that_takes_the_same_lock_gets_a_deadlock
 
     @app.post("/", dependencies=[Locked("item")])
     def handler(background: BackgroundTasks) -> None:
-        background.add_task(work)
+        work() if where == "handler" else background.add_task(work)
 
     with raises_deadlock():
         await post_concurrently(app)
+
+
+@needs_yielding_routes
+async def test_event_stream_that_takes_the_same_lock_gets_a_deadlock_error(
+    app: FastAPI, locks: LockClient
+) -> None:
+    """FastAPI runs the body of such a route in a task of its own."""
+    from fastapi.sse import EventSourceResponse
+
+    @app.post("/", dependencies=[Locked("item")], response_class=EventSourceResponse)
+    async def events() -> AsyncIterator[int]:
+        with raises_deadlock():
+            await locks.lock("item").acquire(wait_timeout=60)
+        yield 1
+
+    assert await post_concurrently(app) == [200]
 
 
 @pytest.mark.parametrize("options", [{"scope": "function"}, {"reentrant": True}], ids=str)
