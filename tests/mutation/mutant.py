@@ -78,7 +78,7 @@ def _file_changed(file: Path, text: str) -> Iterator[None]:
 @contextmanager
 def _patch_module(file: Path, mutated: str, offset: int) -> Iterator[None]:
     """Patch the function that contains `offset`, or else the module constant there."""
-    name = ".".join(file.with_suffix("").parts)
+    name = ".".join(file.with_suffix("").parts).removesuffix(".__init__")
     module = importlib.import_module(name)
     module_code = compile(mutated, f"<mutant of {file}>", "exec", dont_inherit=True)
     line = mutated.count("\n", 0, offset) + 1
