@@ -7,12 +7,12 @@ import inspect
 import itertools
 import re
 import string
-import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
 
 from .._core.validation import describe_value, has_memory_address, validate_name
+from .signatures import get_signature
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -21,21 +21,6 @@ CallRunner: TypeAlias = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[
 """A function that takes a lock name and an async callable, and runs the callable under the lock."""
 
 _FIELD_PATTERN: Final = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*")
-
-
-def get_signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Return the signature of a user's function, even if its annotations cannot be resolved.
-
-    Since Python 3.14, `inspect.signature` evaluates deferred annotations by default. That raises
-    `NameError` for names that are imported only under `TYPE_CHECKING`.
-    """
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)
-
-
 _SECRET_MASK: Final = "*" * 10  # pydantic hides secret values behind this string.
 _NONE_PATTERN: Final = re.compile(r"(?<![A-Za-z])None(?![A-Za-z])")
 _FORMATTER: Final = string.Formatter()

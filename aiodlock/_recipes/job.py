@@ -15,12 +15,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import logging
 import math
 import random
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from .._core import clock, tokens
 from .._core.backend import Refused
@@ -32,7 +31,6 @@ from .._core.options import Backoff
 from .._core.policy import LockPolicy
 from .._core.tasks import wait_shielded
 from .._core.validation import describe_value, validate_seconds
-from .decorators import get_signature
 from .standby import (
     COOLDOWN_TOLERANCE_S,
     AccessDeniedBackoff,
@@ -266,76 +264,6 @@ def _get_task_error(task: asyncio.Task[object]) -> BaseException | None:
         return task.exception()
     except asyncio.CancelledError as error:
         return error
-
-
-def validate_async_function(
-    function: Any, caller_name: str, arguments_description: str, argument_count: int, *keywords: str
-) -> None:
-    """Raise TypeError unless `function` is async and can be called with the expected arguments.
-
-    The function must accept `argument_count` positional arguments, plus the keyword arguments in
-    `keywords`. `caller_name` and `arguments_description` are used only in the error message.
-    """
-    if not any(map(inspect.iscoroutinefunction, (function, type(function).__call__))):
-        raise TypeError(
-            f"{caller_name} requires an async function that accepts {arguments_description}; "
-            f"got {describe_value(function)}. To run blocking code, call "
-            "`await aiodlock.run_in_thread(...)` from an async function."
-        )
-    try:
-        get_signature(function).bind(*[None] * argument_count, **dict.fromkeys(keywords))
-    except TypeError as error:
-        raise TypeError(
-            f"{caller_name} requires a function that accepts {arguments_description}; "
-            f"got {describe_value(function)} ({error})"
-        ) from None
-
-
-def adapt_to_take_lease(
-    function: Any, caller_name: str, arguments_description: str, leading_count: int
-) -> Callable[..., Coroutine[Any, Any, object]]:
-    """Wrap a user's async function so that callers can always pass it a lease.
-
-    The wrapper takes `leading_count` arguments followed by the lease. It always passes the leading
-    arguments to `function`. It also passes the lease if `function` has `*args`, a parameter named
-    `lease`, or a required positional parameter right after the leading ones. For example,
-    `async def clean_up(days=30)` is called without a lease.
-
-    Raises:
-        TypeError: `function` is not async, or its signature does not accept these arguments.
-    """
-    style = _find_lease_style(function, leading_count) if callable(function) else None
-    count = leading_count + (style == "positional")
-    keywords = ["lease"] if style == "keyword" else []
-    validate_async_function(function, caller_name, arguments_description, count, *keywords)
-
-    async def call(*arguments: object) -> object:
-        return await function(*arguments[:count], **dict.fromkeys(keywords, arguments[-1]))
-
-    return call
-
-
-def _find_lease_style(
-    function: Callable[..., object], position: int
-) -> Literal["positional", "keyword"] | None:
-    """Return whether to pass the lease to `function` by position, by keyword or not at all (None).
-
-    The lease is passed only if `function` has a parameter for it. `position` is the number of
-    positional arguments that come before the lease.
-    """
-    try:
-        parameters = get_signature(function).parameters.values()
-    except ValueError:  # Some built-in functions have no signature.
-        return None
-    for index, parameter in enumerate(parameters):
-        if parameter.kind is parameter.VAR_POSITIONAL:
-            return "positional"
-        if index == position and parameter.kind < parameter.KEYWORD_ONLY:
-            if parameter.default is parameter.empty or parameter.name == "lease":
-                return "positional"
-        elif index >= position and parameter.name == "lease":
-            return "keyword"
-    return None
 
 
 def validate_retry(retry: object) -> Backoff:

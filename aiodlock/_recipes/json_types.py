@@ -9,7 +9,7 @@ import typing
 from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Any, Final, ForwardRef, Literal, get_args, get_origin
 
-from .decorators import get_signature
+from .signatures import get_signature
 
 _JSON_TYPES: Final = (str, int, float, bool, types.NoneType, list, dict)
 

@@ -17,7 +17,8 @@ from pydantic import TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
 
 from .._core.validation import validate_name
-from .._recipes.decorators import NameTemplate, get_signature
+from .._recipes.decorators import NameTemplate
+from .._recipes.signatures import get_signature
 
 
 class PathNameTemplate:

@@ -1,0 +1,93 @@
+"""Helpers that inspect the signature of a user's function."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Coroutine
+from typing import Any, Literal
+
+from .._core.validation import describe_value
+
+
+def get_signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature of a user's function, even if its annotations cannot be resolved.
+
+    Since Python 3.14, `inspect.signature` evaluates deferred annotations by default. That raises
+    `NameError` for names that are imported only under `TYPE_CHECKING`.
+    """
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function)
+
+
+def validate_async_function(
+    function: Any, caller_name: str, arguments_description: str, argument_count: int, *keywords: str
+) -> None:
+    """Raise TypeError unless `function` is async and can be called with the expected arguments.
+
+    The function must accept `argument_count` positional arguments, plus the keyword arguments in
+    `keywords`. `caller_name` and `arguments_description` are used only in the error message.
+    """
+    if not any(map(inspect.iscoroutinefunction, (function, type(function).__call__))):
+        raise TypeError(
+            f"{caller_name} requires an async function that accepts {arguments_description}; "
+            f"got {describe_value(function)}. To run blocking code, call "
+            "`await aiodlock.run_in_thread(...)` from an async function."
+        )
+    try:
+        get_signature(function).bind(*[None] * argument_count, **dict.fromkeys(keywords))
+    except TypeError as error:
+        raise TypeError(
+            f"{caller_name} requires a function that accepts {arguments_description}; "
+            f"got {describe_value(function)} ({error})"
+        ) from None
+
+
+def adapt_to_take_lease(
+    function: Any, caller_name: str, arguments_description: str, leading_count: int
+) -> Callable[..., Coroutine[Any, Any, object]]:
+    """Wrap a user's async function so that callers can always pass it a lease.
+
+    The wrapper takes `leading_count` arguments followed by the lease. It always passes the leading
+    arguments to `function`. It also passes the lease if `function` has `*args`, a parameter named
+    `lease`, or a required positional parameter right after the leading ones. For example,
+    `async def clean_up(days=30)` is called without a lease.
+
+    Raises:
+        TypeError: `function` is not async, or its signature does not accept these arguments.
+    """
+    style = _find_lease_style(function, leading_count) if callable(function) else None
+    count = leading_count + (style == "positional")
+    keywords = ["lease"] if style == "keyword" else []
+    validate_async_function(function, caller_name, arguments_description, count, *keywords)
+
+    async def call(*arguments: object) -> object:
+        return await function(*arguments[:count], **dict.fromkeys(keywords, arguments[-1]))
+
+    return call
+
+
+def _find_lease_style(
+    function: Callable[..., object], position: int
+) -> Literal["positional", "keyword"] | None:
+    """Return whether to pass the lease to `function` by position, by keyword or not at all (None).
+
+    The lease is passed only if `function` has a parameter for it. `position` is the number of
+    positional arguments that come before the lease.
+    """
+    try:
+        parameters = get_signature(function).parameters.values()
+    except ValueError:  # Some built-in functions have no signature.
+        return None
+    for index, parameter in enumerate(parameters):
+        if parameter.kind is parameter.VAR_POSITIONAL:
+            return "positional"
+        if index == position and parameter.kind < parameter.KEYWORD_ONLY:
+            if parameter.default is parameter.empty or parameter.name == "lease":
+                return "positional"
+        elif index >= position and parameter.name == "lease":
+            return "keyword"
+    return None
