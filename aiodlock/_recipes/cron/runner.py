@@ -15,20 +15,16 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable
+from datetime import timedelta, tzinfo
 from typing import Final
 
 from ..._core import clock
-from ..._core.controller import LeaseController
 from ..._core.errors import NotAllowedError, ServerUnreachable
 from ..._core.lease import Lease, get_controller
-from ..._core.lock import Lock
-from ..._core.options import Backoff
-from ..._core.policy import LockPolicy
 from ..._core.runtime import ClientRuntime
 from ..._core.tasks import wait_shielded
-from ..._core.validation import validate_seconds
-from ..job import JobFunction, JobRunner
+from ..._core.validation import to_seconds, validate_seconds
+from ..job import Job
 from .records import MAX_CLOCK_SKEW_S, TickRecords
 from .schedule import CronSchedule
 
@@ -46,14 +42,12 @@ _RECORD_RETRY_DELAY_S: Final = 1.0
 _RECORD_RETENTION_S: Final = _DAY_S
 
 
-class CronRunner(JobRunner):
+class CronRunner:
     """Runs a job on a cron schedule. Implements `LockClient.run(cron=...)`.
 
     Args:
-        make_lock, work, retry, max_hold: See `JobRunner`.
-        get_runtime: A function that returns the client's runtime.
-        schedule: The times at which to run `work`.
-        records: The records on the server that show which scheduled run was completed last.
+        job: The job to run.
+        cron, timezone: The times at which to run the job. See `CronSchedule`.
         grace: How many seconds after its scheduled time a run may still start, or None for the
             default of 300.
     """
@@ -61,25 +55,13 @@ class CronRunner(JobRunner):
     _runtime: ClientRuntime  # Set before each acquisition.
 
     def __init__(
-        self,
-        make_lock: Callable[[LockPolicy], Lock],
-        work: JobFunction,
-        *,
-        get_runtime: Callable[[], ClientRuntime],
-        schedule: CronSchedule,
-        records: TickRecords,
-        grace: float | None,
-        retry: Backoff,
-        max_hold: float | None,
+        self, job: Job, cron: str, timezone: str | tzinfo | None, grace: float | timedelta | None
     ) -> None:
-        super().__init__(make_lock, work, every=None, retry=retry, max_hold=max_hold)
-        self._is_recurring = True
-        self._get_runtime = get_runtime
-        self._schedule = schedule
-        self._records = records
-        self._grace = validate_seconds(
-            "grace", _DEFAULT_GRACE_S if grace is None else grace, minimum=1, maximum=366 * _DAY_S
-        )
+        self._job = job
+        self._schedule = CronSchedule(cron, timezone)
+        self._records = TickRecords(job.lock.name, job.request_timeout)
+        grace = _DEFAULT_GRACE_S if grace is None else to_seconds(grace)
+        self._grace = validate_seconds("grace", grace, minimum=1, maximum=366 * _DAY_S)
         # All runs that were scheduled up to this POSIX timestamp have either succeeded or been
         # skipped.
         self._handled_until = self._find_starting_point(time.time())
@@ -104,27 +86,31 @@ class CronRunner(JobRunner):
         due_tick = self._schedule.find_due(now - self._grace, now, self._grace).to_run
         return now if due_tick is None else due_tick - 1
 
-    async def _acquire_and_run(self) -> None:
-        # Sleep until the next scheduled run, except in two cases:
-        # - The job has just started and has not read its records from the server yet. Sleeping
-        #   first would delay the discovery of a wrong password or a missed run.
-        # - A successful run still has to be recorded on the server.
-        if self._has_read_records and self._unrecorded_tick is None:
-            await self._sleep_until_next_tick()
-        self._runtime = self._get_runtime()
-        try:
-            await super()._acquire_and_run()
-        except ServerUnreachable as error:
-            name = self._lock.name
-            _log.warning("Job %r will try again: %s", name, error, extra={"lock_name": name})
-            await asyncio.sleep(_RECORD_RETRY_DELAY_S)
+    async def run(self) -> None:
+        """Run the job at each tick until cancelled."""
+        name = self._job.lock.name
+        with self._job.log_fatal_error():
+            while True:
+                # Sleep until the next scheduled run, except in two cases:
+                # - The job has just started and has not read its records from the server yet.
+                #   Sleeping first would delay the discovery of a wrong password or a missed run.
+                # - A successful run still has to be recorded on the server.
+                if self._has_read_records and self._unrecorded_tick is None:
+                    await self._sleep_until_next_tick()
+                self._runtime = self._job.get_runtime()
+                try:
+                    await self._job.take_turn(self._use_lease)
+                except ServerUnreachable as error:
+                    fields = {"lock_name": name}
+                    _log.warning("Job %r will try again: %s", name, error, extra=fields)
+                    await asyncio.sleep(_RECORD_RETRY_DELAY_S)
 
     async def _sleep_until_next_tick(self) -> None:
         due_at = self._schedule.find_next(self._handled_until)
         while (now := time.time()) < due_at:
             if self._runtime.is_closing:
                 raise RuntimeError(
-                    f"The client was closed while job {self._lock.name!r} was waiting "
+                    f"The client was closed while job {self._job.lock.name!r} was waiting "
                     "for its next run"
                 )
             if self._handled_until > now + MAX_CLOCK_SKEW_S:
@@ -147,20 +133,25 @@ class CronRunner(JobRunner):
         if tick != self._current_tick:
             # This is a new scheduled run, so reset the retry backoff. A run is retried for at most
             # `grace` seconds, and a long backoff left over from earlier runs could exceed that.
-            self._current_tick, self._consecutive_failures = tick, 0
+            self._current_tick = tick
+            self._job.backoff.reset()
             self._retry_until = min(tick + self._grace, self._schedule.find_next(tick))
-        try:
-            await self._run_and_reschedule(lease)
-        except asyncio.CancelledError:
-            # If `work` succeeded just before the job was cancelled, record the run anyway, so that
-            # another instance does not repeat it.
-            if self._has_succeeded:
-                self._handled_until = self._unrecorded_tick = tick
-                await self._record(lease, tick)
-            raise
-        if self._has_succeeded:
+        outcome = await self._job.run_work(lease, must_keep_lease=False)
+        if (retry_delay := self._job.backoff.record(outcome)) is not None:
+            # No instance can acquire the lock until the retry is due. End that cooldown no later
+            # than the deadline for retrying, so that it cannot block the next scheduled run.
+            retry_delay = min(retry_delay, self._retry_until - time.time())
+            self._job.delay_next_run(lease, clock.now() + retry_delay)
+        if outcome.status == "succeeded":
             self._handled_until = self._unrecorded_tick = tick
-            await self._record_with_retries(lease)
+            if outcome.cancelled is None:
+                await self._record_with_retries(lease)
+            else:
+                # `work` succeeded just before the job was cancelled. Record the run anyway, so that
+                # another instance does not repeat it.
+                await self._record(lease, tick)
+        if outcome.cancelled is not None:
+            raise outcome.cancelled
 
     async def _find_tick_to_run(self) -> int | None:
         """Return the scheduled time of the run that is due, or None. Log any missed runs."""
@@ -201,10 +192,10 @@ class CronRunner(JobRunner):
             "Job %r skipped %s, because it is now too late to catch up. A missed or failed run is "
             "skipped if it is more than %g s late or if the next run is already due. To change the "
             "time limit, set the 'grace' option.",
-            self._lock.name,
+            self._job.lock.name,
             f"the run due at {start}" if first == last else f"the runs due from {start} to {end}",
             self._grace,
-            extra={"lock_name": self._lock.name},
+            extra={"lock_name": self._job.lock.name},
         )
 
     async def _record_with_retries(self, lease: Lease) -> None:
@@ -252,13 +243,3 @@ class CronRunner(JobRunner):
         if cancelled is not None:
             raise cancelled
         return error
-
-    def _delay_next_run(self, controller: LeaseController, next_run_at: float) -> None:
-        """Delay the retry of a failed run by putting the job's lock in a cooldown.
-
-        `next_run_at` is the time of the retry, not of the next scheduled run. No instance can
-        acquire the lock until then. If that time is after the deadline for retrying the run, the
-        cooldown ends at the deadline instead, so that it cannot block the next scheduled run.
-        """
-        due_for_s = self._retry_until - time.time()
-        super()._delay_next_run(controller, min(next_run_at, clock.now() + due_for_s))

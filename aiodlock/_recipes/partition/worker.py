@@ -1,7 +1,6 @@
 """The worker that acquires one item of a partition group and runs `serve` for it.
 
-A worker reuses the retry logic of `JobRunner`. Unlike a job, it gives up instead of waiting if
-another member holds the lock.
+Unlike a job, a worker gives up instead of waiting if another member holds the lock.
 
 Each lease is acquired, used and released by a single task. Passing a lease to another task would
 risk leaking the lease if either task were cancelled during the transfer.
@@ -14,13 +13,11 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeAlias
 
-from ..._core import clock
-from ..._core.controller import LeaseController
 from ..._core.errors import LeaseLostError, LockError
 from ..._core.lease import Lease
 from ..._core.lock import Lock
 from ..._core.options import Backoff
-from ..job import JobRunner, log_job_interrupted
+from ..work import FailureBackoff, log_lease_lost, run_work
 
 _log = logging.getLogger("aiodlock")
 
@@ -30,7 +27,7 @@ ServeFunction: TypeAlias = Callable[[str, Lease], Coroutine[Any, Any, object]]
 _STUCK_WARNING_DELAY_S: Final = 3.0
 
 
-class ItemWorker(JobRunner):
+class ItemWorker:
     """Runs `serve` for one item until the item is released or lost, and retries after failures."""
 
     lease: Lease | None = None
@@ -41,15 +38,12 @@ class ItemWorker(JobRunner):
 
     A stopping worker's item does not count toward the member's quota.
     """
-    _next_run_at = 0.0
 
     def __init__(self, lock: Lock, name: str, serve: ServeFunction, retry: Backoff) -> None:
-        async def work(lease: Lease) -> None:
-            await serve(name, lease)
-            if not self.is_stopping and lease.state != "lost":
-                raise RuntimeError("serve() returned, but it must run until it is cancelled")
-
-        super().__init__(lambda _: lock, work, every=None, retry=retry, max_hold=None)
+        self._lock = lock
+        self._name = name
+        self._serve = serve
+        self._backoff = FailureBackoff(retry)
         self.attempt_finished = asyncio.Event()
 
     async def run(self) -> None:
@@ -61,11 +55,18 @@ class ItemWorker(JobRunner):
         try:
             while lease := await self._try_acquire():
                 async with lease:
-                    await self._run_and_reschedule(lease)
+                    outcome = await run_work(
+                        lease, self._work, must_keep_lease=True, wait_for_exit=self._wait_for_exit
+                    )
+                    retry_delay = self._backoff.record(outcome)
+                    if outcome.cancelled is not None:
+                        raise outcome.cancelled
                     if lease.state != "lost":
-                        await asyncio.sleep(self._next_run_at - clock.now())
+                        # Keep the lease until the retry. A cooldown would outlast the release, and
+                        # so prevent another member from taking over the item.
+                        await asyncio.sleep(retry_delay or 0)
         except LeaseLostError as lost_error:
-            log_job_interrupted(lost_error)
+            log_lease_lost(lost_error)
 
     async def _try_acquire(self) -> Lease | None:
         self.lease = None
@@ -77,18 +78,12 @@ class ItemWorker(JobRunner):
         self.attempt_finished.set()
         return self.lease
 
-    def _delay_next_run(self, controller: LeaseController, next_run_at: float) -> None:
-        """Record when to restart `serve`. The worker keeps the lease until then.
+    async def _work(self, lease: Lease) -> None:
+        await self._serve(self._name, lease)
+        if not self.is_stopping and lease.state != "lost":
+            raise RuntimeError("serve() returned, but it must run until it is cancelled")
 
-        The base class enforces the delay with a cooldown, which keeps the lock unavailable even
-        after it is released. Here, a cooldown would prevent another member from taking over the
-        item, so this method does not set one.
-        """
-        self._next_run_at = next_run_at
-
-    async def _wait_for_cancelled_work(
-        self, work_task: asyncio.Task[object]
-    ) -> asyncio.CancelledError | None:
+    async def _wait_for_exit(self, work_task: asyncio.Task[None]) -> asyncio.CancelledError | None:
         """Wait for a cancelled `serve` call to end.
 
         If the lease is lost during the wait, cancel `serve` again, because another member may now

@@ -19,7 +19,7 @@ from aiodlock import (
     ServerUnreachable,
 )
 from aiodlock._core.lease import get_controller
-from aiodlock._recipes.job import JobFunction
+from aiodlock._recipes.work import JobFunction
 from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.options import HOLDERS_ENV_VAR, check_not_held_by_parent_run, log
 from aiodlock.cli.run.process import ChildProcess, spawn_child

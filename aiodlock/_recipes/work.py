@@ -1,0 +1,143 @@
+"""Runs a user's function under a lease, for jobs and for the partitioner.
+
+The user's function (`work`) runs in its own task. This lets `run_work` tell two cases apart: `work`
+raised an exception (even `CancelledError`), or the run itself was cancelled by the caller or by the
+loss of the lease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Literal, NamedTuple, TypeAlias
+
+from .._core import clock
+from .._core.errors import LeaseLostError, LostReason
+from .._core.lease import Lease, get_controller
+from .._core.options import Backoff
+from .._core.tasks import wait_shielded
+from .._core.validation import describe_value
+
+_log = logging.getLogger("aiodlock")
+
+JobFunction: TypeAlias = Callable[[Lease], Coroutine[Any, Any, object]]
+_WaitForExit: TypeAlias = Callable[[asyncio.Task[None]], Awaitable[asyncio.CancelledError | None]]
+
+
+class RunOutcome(NamedTuple):
+    """How one call of `work` ended.
+
+    Attributes:
+        status: "interrupted" means that the caller was cancelled, or the client was closed, before
+            `work` finished. If `work` was stopped by any other loss of the lease, it has "failed".
+        started_at: When the run started, on the local clock.
+        cancelled: The cancellation that the caller received during the run, if any. The caller must
+            raise it after it has recorded the outcome.
+    """
+
+    status: Literal["succeeded", "failed", "interrupted"]
+    started_at: float
+    cancelled: asyncio.CancelledError | None
+
+
+async def run_work(
+    lease: Lease,
+    work: JobFunction,
+    *,
+    must_keep_lease: bool,
+    max_hold: float | None = None,
+    wait_for_exit: _WaitForExit = lambda task: wait_shielded(task, timeout=math.inf),
+) -> RunOutcome:
+    """Call `work` once, and report any failure. Never return while `work` is still running.
+
+    Args:
+        lease: The lease to pass to `work`.
+        work: The function to call.
+        must_keep_lease: Whether the run succeeds only if the lease has not been lost by the time
+            `work` returns.
+        max_hold: The time limit for the run in seconds, or None for no limit.
+        wait_for_exit: Waits, without a time limit, for the cancelled task of `work` to end. If the
+            calling task is cancelled meanwhile, it returns the error instead of raising it.
+    """
+    controller, started_at, cancelled = get_controller(lease), clock.now(), None
+
+    async def call_work() -> None:
+        await work(lease)
+        if must_keep_lease and controller.lost_reason is not None:
+            lease.check()  # Raise LeaseLostError, so that the run does not count as a success.
+
+    work_task = asyncio.create_task(call_work(), name=f"aiodlock job {lease.name!r}")
+    try:
+        await asyncio.wait((work_task,), timeout=max_hold)
+    except asyncio.CancelledError as cancel_error:
+        cancelled = cancel_error
+    has_timed_out = cancelled is None and not work_task.done()
+    if was_cancelled := work_task.cancel():
+        cancelled = await wait_for_exit(work_task) or cancelled
+    error = _get_task_error(work_task)
+    if has_timed_out:
+        timeout_error = TimeoutError(f"Timed out after max_hold={max_hold:g} s")
+        timeout_error.__cause__, error = error, timeout_error
+    is_interrupted = was_cancelled and cancelled is not None
+    if isinstance(error, LeaseLostError) and not controller.is_active:
+        # `work` stopped because it noticed that the lease was lost. That is not a job failure.
+        is_interrupted = True
+    elif error is not None and not (is_interrupted and isinstance(error, asyncio.CancelledError)):
+        fields = controller.log_fields
+        _log.error("Job %r failed: %s", lease.name, error, exc_info=error, extra=fields)
+        controller.emit_job_failed(error)
+    if not is_interrupted:
+        return RunOutcome("succeeded" if error is None else "failed", started_at, cancelled)
+    # If the lease was lost, back off as if the run had failed. `work` may have caused the loss by
+    # blocking the event loop. In that case, an immediate retry would lose the lease again.
+    was_lost = controller.lost_reason not in (None, LostReason.CLOSED)
+    return RunOutcome("failed" if was_lost else "interrupted", started_at, cancelled)
+
+
+def _get_task_error(task: asyncio.Task[object]) -> BaseException | None:
+    try:
+        return task.exception()
+    except asyncio.CancelledError as error:
+        return error
+
+
+class FailureBackoff:
+    """Counts consecutive failed runs on this instance, to decide how long to wait for a retry."""
+
+    def __init__(self, retry: Backoff) -> None:
+        self._retry = retry
+        self._failures = 0
+
+    def reset(self) -> None:
+        """Forget the previous failures."""
+        self._failures = 0
+
+    def record(self, outcome: RunOutcome) -> float | None:
+        """Count a run. If it failed, return the seconds to wait before retrying it."""
+        if outcome.status == "succeeded":
+            self.reset()
+        if outcome.status != "failed":
+            return None
+        if clock.now() - outcome.started_at > self._retry.maximum:
+            self.reset()
+        self._failures += 1
+        return self._retry.pause(self._failures - 1, random.random())
+
+
+def log_lease_lost(error: LeaseLostError, *, has_succeeded: bool = False) -> None:
+    """Log that a lease was lost, and whether the work under it had succeeded nevertheless."""
+    fields = {"lock_name": error.name, "lock_reason": error.reason.name}
+    if has_succeeded:
+        _log.warning("Job %r finished after losing its lease: %s", error.name, error, extra=fields)
+    else:
+        _log.warning("Job %r was interrupted: %s", error.name, error, extra=fields)
+
+
+def validate_retry(retry: object) -> Backoff:
+    """Return `retry` if it is a `Backoff`; otherwise raise TypeError."""
+    if not isinstance(retry, Backoff):
+        raise TypeError(f"'retry' must be a Backoff; got {describe_value(retry)}")
+    return retry
