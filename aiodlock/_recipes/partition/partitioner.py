@@ -9,12 +9,16 @@ from __future__ import annotations
 import asyncio
 import math
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Self
 
 from ..._core.scope import LeaseScope
 from ..._core.tasks import can_await_during_exit, wait_shielded
+from ..._core.validation import validate_ttl
+from ..signatures import adapt_to_take_lease, validate_async_function
+from ..work import validate_retry
 from .group import PartitionGroup
+from .item_source import ItemProvider
 from .member import PartitionMember
 
 
@@ -138,3 +142,30 @@ class Partitioner:
         cancelled = await wait_shielded(self._task, timeout=math.inf)
         self._member = None
         return cancelled
+
+
+def create_partitioner(
+    group: PartitionGroup, names: ItemProvider | None, serve: object, refresh: object, retry: object
+) -> Partitioner:
+    """Validate the arguments of `LockClient.partition`, and create its result."""
+    refresh, retry = validate_ttl("refresh", refresh), validate_retry(retry)
+    if names is None and serve is None:
+        return Partitioner(group, None)
+    if names is None or serve is None:
+        raise TypeError(
+            "partition() requires both the 'names' and 'serve' arguments to join the group, "
+            "but got only one of them. If you only need Partitioner.owner(), omit both."
+        )
+    if isinstance(names, Collection):
+        group.make_item_locks(names)
+    else:
+        validate_async_function(
+            names, "partition(names=...), unless given a collection,", "no arguments", 0
+        )
+    serve_item = adapt_to_take_lease(
+        serve, "partition()", "the item name and, optionally, its lease", 1
+    )
+    return Partitioner(
+        group,
+        lambda: PartitionMember(group, names, serve_item, refresh_interval=refresh, retry=retry),
+    )
