@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from aiodlock import LockClient
+from aiodlock._client import get_runtime
 
 from ._faults import lose_lease, paused, server_unreachable
 from ._postgres import postgres_server
@@ -17,9 +20,6 @@ try:
     import pytest
 except ImportError:  # `aiodlock demo` imports this module and must work without pytest.
     pytest = None  # type: ignore[assignment]
-
-if TYPE_CHECKING:
-    from aiodlock import LockClient
 
 __all__ = [
     "LockServer",
@@ -41,8 +41,6 @@ async def memory_client(**options: Any) -> AsyncIterator[LockClient]:
     Args:
         options: Keyword arguments for `LockClient.from_url`.
     """
-    from aiodlock import LockClient
-
     async with LockClient.from_url("memory://", **options) as client:
         yield client
 
@@ -66,8 +64,6 @@ def _aiodlock_virtual_clock() -> Iterator[None]:
 
 def _aiodlock_client(request: pytest.FixtureRequest) -> Iterator[LockClient]:
     """Provide a `LockClient` that has its own in-memory backend and uses the test's event loop."""
-    from aiodlock import LockClient
-
     if "aiodlock_virtual_clock" in request.fixturenames:
         # Set up the virtual clock before the client. pytest tears fixtures down in reverse order,
         # so the client is then closed while the virtual clock is still active.
@@ -76,9 +72,9 @@ def _aiodlock_client(request: pytest.FixtureRequest) -> Iterator[LockClient]:
     yield client
     # Close the client only if its event loop is still usable. pytest-asyncio or AnyIO may already
     # have closed the loop and cancelled its tasks.
-    loop = client._loop  # noqa: SLF001 - not part of the public API
-    if loop is not None and not loop.is_closed() and not loop.is_running():
-        loop.run_until_complete(client.aclose())
+    runtime = get_runtime(client)
+    if runtime is not None and not runtime.loop.is_closed() and not runtime.loop.is_running():
+        runtime.loop.run_until_complete(client.aclose())
 
 
 # The fixtures are synchronous so that they work with both pytest-asyncio and AnyIO.

@@ -46,9 +46,9 @@ from tests.support.internals import (
     Refused,
     SupportsQueue,
     TickRecords,
-    _client,
     _clock,
     _cron_runner,
+    _lifecycles,
     _tokens,
     get_controller,
 )
@@ -1141,10 +1141,8 @@ async def has_waiters(locks: LockClient, count: int, *, name: str = "a") -> bool
     info = await locks.lock(name).inspect()
     if has_queue(locks):
         return info.waiters == count
-    clients = [client for client in _client._clients if client._prefix == locks._prefix]
-    waits = [
-        wait for client in clients if client._runtime for wait in client._runtime._acquire_loops
-    ]
+    runtimes = [each.runtime for each in _lifecycles if each._prefix == locks._prefix]
+    waits = [wait for runtime in runtimes if runtime for wait in runtime._acquire_loops]
     return sum(wait.acquisition.name == name for wait in waits) == count
 
 

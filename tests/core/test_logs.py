@@ -169,7 +169,7 @@ async def test_debug_level_logs_every_state_change(
     locks: LockClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A loss is logged only once, as a warning. Above DEBUG, no events are created."""
-    assert locks._dispatcher.start_tracking("x", "lock", "us") is None
+    assert locks._lifecycle._dispatcher.start_tracking("x", "lock", "us") is None
     with capture_records(caplog, logging.DEBUG) as records:
         async with locks.lock("x", ttl=5) as lease:
             await lease.extend()

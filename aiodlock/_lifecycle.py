@@ -1,0 +1,252 @@
+"""The life cycle of a `LockClient`: binding to an event loop, closing, forks and disposal."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import socket
+import sys
+import warnings
+import weakref
+from collections.abc import Callable
+from typing import Final
+
+from ._core import tokens
+from ._core.backend import BackendFactory
+from ._core.events import EventDispatcher
+from ._core.runtime import SCOPE_EXIT_TIMEOUT_S, ClientRuntime
+from ._core.stall import StallGuard
+from ._core.tasks import (
+    can_await_during_exit,
+    get_current_owner,
+    get_running_loop_or_none,
+    get_with_keyword,
+    wait_shielded,
+)
+
+_log = logging.getLogger("aiodlock")
+
+# The fixed part of the overall timeout of `aclose`: the time that it waits for `async with` lock
+# blocks to exit, plus a margin of 1 s. `aclose` adds three times `request_timeout` to this value.
+_CLOSE_TIMEOUT_S: Final = SCOPE_EXIT_TIMEOUT_S + 1.0
+
+
+class ClientLifecycle:
+    """Creates and closes the `ClientRuntime` of one `LockClient`.
+
+    This object must not refer to the client. Otherwise a discarded client would stay open until the
+    next garbage collection.
+    """
+
+    def __init__(
+        self,
+        factory: BackendFactory,
+        dispatcher: EventDispatcher,
+        *,
+        prefix: str,
+        label: str | None,
+        request_timeout: float,
+        max_stall: float | None,
+    ) -> None:
+        self._factory = factory
+        self._dispatcher = dispatcher
+        self._prefix = prefix
+        self._label = label
+        self._request_timeout = request_timeout
+        self._max_stall = max_stall
+        self.runtime: ClientRuntime | None = None
+        self.is_closed = False
+        self._is_in_block = False
+        self._close_task: asyncio.Task[None] | None = None
+        _lifecycles.add(self)
+
+    def get_or_create_runtime(self) -> ClientRuntime:
+        """Return the runtime for the running event loop, creating it on first use.
+
+        Raises:
+            RuntimeError: The client is closed, or bound to a different event loop.
+        """
+        loop = asyncio.get_running_loop()
+        runtime = self.runtime
+        if runtime is not None and runtime.loop is loop:
+            return runtime
+        if self.is_closed:
+            raise RuntimeError(
+                f"The LockClient is closed; use `{get_with_keyword()} client` to reopen it"
+            )
+        if runtime is not None:
+            self._detach_from_closed_loop(runtime)
+        self.runtime = runtime = self._create_runtime()
+        return runtime
+
+    def enter_block(self) -> None:
+        """Open or reopen the client at the start of `async with client`."""
+        self._clear_stale_close_task()
+        if self._close_task is not None:
+            raise RuntimeError("The LockClient is being closed")
+        self.is_closed = False
+        self.get_or_create_runtime()
+        self._is_in_block = True
+
+    async def exit_block(self, error: BaseException | None) -> None:
+        """Close the client at the end of `async with client`."""
+        self._is_in_block = False
+        if can_await_during_exit(error):
+            await self.aclose()
+        elif self.runtime is not None and get_running_loop_or_none() is self.runtime.loop:
+            self._start_closing()
+        elif self.runtime is not None:
+            self.runtime.abandon_without_loop()
+
+    async def aclose(self) -> None:
+        """Implement `LockClient.aclose`."""
+        close_task = self._start_closing()
+        cancelled = await wait_shielded(
+            close_task, timeout=_CLOSE_TIMEOUT_S + 3 * self._request_timeout
+        )
+        if cancelled is not None:
+            raise cancelled
+        if close_task.done() and not close_task.cancelled():
+            # Raise any error from closing, such as an error from the user's connection pool.
+            close_task.result()
+
+    def discard(
+        self, client: object, _is_finalizing: Callable[[], bool] = sys.is_finalizing
+    ) -> None:
+        """Close the client if the application discarded it without closing it.
+
+        The event loop refers to the client's connections, so garbage collection alone would never
+        free them or return them to the application's connection pool. If the client still holds
+        leases, closing is delayed until they have all ended.
+        """
+        runtime = self.runtime
+        if runtime is None or runtime.loop.is_closed():
+            return
+        if _is_finalizing() and runtime.loop.is_running():
+            # The interpreter is exiting and has stopped the event loop's daemon thread. The loop
+            # still reports that it is running, but it can no longer close the client. This is
+            # normal for `aiodlock.sync`, whose clients do not have to be closed.
+            return
+        # The garbage collector can call this method in any thread, so another thread may have
+        # closed the event loop since the check above. In that case, the call raises RuntimeError.
+        with contextlib.suppress(RuntimeError):
+            runtime.loop.call_soon_threadsafe(runtime.call_when_idle, self._close_discarded)
+        # The callback above keeps this object alive until the client is closed. If the process
+        # forks in the meantime, the child process must reset it. The child uses the weak set
+        # `_lifecycles` to find the objects to reset. The garbage collector may already have removed
+        # this one from that set, so add it back.
+        _lifecycles.add(self)
+        if self._is_in_block:
+            # A coroutine was abandoned inside `async with client`, and is being garbage-collected
+            # together with the client. Collecting the coroutine exits the block and closes the
+            # client, so do not warn.
+            return
+        warnings.warn(
+            f"Unclosed {client!r}. Create one client for the application, and close it with "
+            "`await client.aclose()` or by using it in an `async with` block.",
+            ResourceWarning,
+            stacklevel=3,
+            source=client,
+        )
+
+    def _close_discarded(self) -> None:
+        if self.runtime is not None and get_running_loop_or_none() is self.runtime.loop:
+            close_task = self._start_closing()
+            _discarded_close_tasks.add(close_task)
+            close_task.add_done_callback(_discarded_close_tasks.discard)
+
+    def _detach_from_closed_loop(self, runtime: ClientRuntime) -> None:
+        """Discard the runtime of the event loop that the client was previously bound to.
+
+        Raises `RuntimeError` if that loop is still open.
+        """
+        if not runtime.loop.is_closed():
+            raise RuntimeError(
+                "The LockClient is bound to a different event loop. Create one client per loop, "
+                "or close the client in the other loop before you use it in this one."
+            )
+        _log.warning(
+            "A LockClient was still open when its event loop closed. "
+            "Use `async with client`, or await client.aclose() before the loop closes."
+        )
+        runtime.abandon_without_loop()
+        self.runtime = None
+        self._factory.recreate_resources()
+
+    def _start_closing(self) -> asyncio.Task[None]:
+        self._clear_stale_close_task()
+        loop = asyncio.get_running_loop()
+        if self._close_task is None:
+            if self.runtime is not None and self.runtime.loop is not loop:
+                self._detach_from_closed_loop(self.runtime)
+            runtime, self.runtime, self.is_closed = self.runtime, None, True
+            self._close_task = loop.create_task(
+                self._close(runtime, get_current_owner()), name="aiodlock closing"
+            )
+        return self._close_task
+
+    def _clear_stale_close_task(self) -> None:
+        """Clear `_close_task` if the task has finished, or if its event loop has been closed."""
+        close_task = self._close_task
+        if close_task is not None and (close_task.done() or close_task.get_loop().is_closed()):
+            self._close_task = None
+            if not close_task.done():
+                self._factory.recreate_resources()
+
+    def _create_runtime(self) -> ClientRuntime:
+        client_id = tokens.generate_client_id()
+        label = self._label or tokens.make_default_label(socket.gethostname(), os.getpid())
+        backend = self._factory.create_backend(
+            prefix=self._prefix, client_id=client_id, request_timeout=self._request_timeout
+        )
+        holder = tokens.format_holder(label, client_id)
+        runtime = ClientRuntime(backend, holder, self._dispatcher, self._factory)
+        if self._max_stall is not None and (factory := self._factory.copy_for_stall_guard()):
+            runtime.stall_guard = StallGuard(
+                runtime,
+                factory,
+                max_stall=self._max_stall,
+                prefix=self._prefix,
+                request_timeout=self._request_timeout,
+            )
+        return runtime
+
+    async def _close(self, runtime: ClientRuntime | None, caller: object) -> None:
+        try:
+            if runtime is not None:
+                await runtime.close(caller)
+        finally:
+            await self._factory.aclose()
+
+    def reset_after_fork(self) -> None:
+        """Reset the client in a forked child, without touching the parent's connections."""
+        if self.runtime is not None:
+            self.runtime.abandon_without_loop()
+        _inherited_resources.append((self.runtime, self._factory.detach_inherited_resources()))
+        self.runtime = self._close_task = None
+
+
+def _reset_clients_after_fork() -> None:
+    for lifecycle in tuple(_lifecycles):
+        try:
+            lifecycle.reset_after_fork()
+        except Exception:  # One failure must not prevent the other clients from being reset.
+            _log.exception(
+                "Failed to reset a LockClient in a forked child process. Create a new LockClient "
+                "in this process instead of using the inherited one."
+            )
+
+
+_lifecycles: weakref.WeakSet[ClientLifecycle] = weakref.WeakSet()
+# The tasks that are closing garbage-collected clients. asyncio holds only weak references to tasks,
+# so this set keeps them alive until they finish.
+_discarded_close_tasks: set[asyncio.Task[None]] = set()
+# A forked child process keeps references to the connections that it inherited. If they were
+# garbage-collected, they would close sockets that the parent is still using. Each fork adds one
+# entry per client to this list.
+_inherited_resources: list[object] = []
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_reset_clients_after_fork)
