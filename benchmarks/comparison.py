@@ -23,10 +23,9 @@ from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 
 from .adapters import CLIENTS
-from .adapters.base import LockAdapter, LockHandle
+from .adapters.base import LockAdapter, LockHandle, WorkerConfig
 from .harness import environment
 from .harness.runner import get_server_version
-from .harness.worker_process import WorkerConfig
 from .report.markdown import format_table, get_library_label
 
 DOCS_DIR: Final = Path(__file__).parents[1] / "docs"

@@ -15,8 +15,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from . import adapters
-from .harness.worker_process import ParentChannel, WorkerConfig
+from .adapters import CLIENTS, WorkerConfig
+from .harness.worker_process import ParentChannel
 from .workloads import WORKLOADS
 
 CLOSE_TIMEOUT_S = 3.0
@@ -25,7 +25,7 @@ CLOSE_TIMEOUT_S = 3.0
 async def run_workload(config: WorkerConfig) -> None:
     """Run the configured workload and send its result to the parent process."""
     channel = ParentChannel()
-    adapter = adapters.CLIENTS[config.client].create_adapter()
+    adapter = CLIENTS[config.client].create_adapter()
     await adapter.open(config)
     gc.collect()
     result = await WORKLOADS[config.workload](adapter, config, channel)
@@ -48,7 +48,7 @@ def main(config_json: str) -> None:
     config = WorkerConfig.from_json(config_json)
     raise_open_file_limit()
     loop_factory: Callable[[], Any] | None = None
-    if adapters.CLIENTS[config.client].uvloop:
+    if CLIENTS[config.client].uvloop:
         loop_factory = importlib.import_module("uvloop").new_event_loop
     with asyncio.Runner(loop_factory=loop_factory) as runner:
         runner.run(run_workload(config))

@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from .base import LockAdapter, LockHandle
+from .base import CommandProfile, LockAdapter, LockHandle, WorkerConfig
 from .registry import CLIENTS, EXCLUDED_PEERS, AdapterSpec
 
-__all__ = ["CLIENTS", "EXCLUDED_PEERS", "AdapterSpec", "LockAdapter", "LockHandle"]
+__all__ = [
+    "CLIENTS",
+    "EXCLUDED_PEERS",
+    "AdapterSpec",
+    "CommandProfile",
+    "LockAdapter",
+    "LockHandle",
+    "WorkerConfig",
+]

@@ -12,8 +12,7 @@ from aiodlock import Lease, LockClient
 # Import the module, because `aiodlock_reference` may run an older commit that lacks some functions.
 from aiodlock._backends.redis import keys
 
-from ..harness.worker_process import WorkerConfig
-from .base import LockHandle
+from .base import LockHandle, WorkerConfig
 
 PREFIX = "aiodlock:"
 

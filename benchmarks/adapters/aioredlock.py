@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from aioredlock import Aioredlock
 
-from ..harness.worker_process import WorkerConfig
-from .base import BaseAdapter, LockHandle
+from .base import BaseAdapter, LockHandle, WorkerConfig
 
 RETRY_COUNT = 1_000_000
 

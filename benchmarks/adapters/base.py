@@ -1,14 +1,73 @@
-"""The adapter interface and base classes."""
+"""The adapter interface, the data that it shares with the harness, and base classes."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from dataclasses import asdict, dataclass
+from typing import Any, NamedTuple, Protocol, Self
 
 from redis.asyncio import Redis
 
-if TYPE_CHECKING:  # worker_process imports this package.
-    from ..harness.worker_process import WorkerConfig
+
+@dataclass(frozen=True)
+class WorkerConfig:
+    """The configuration of one worker process.
+
+    Attributes:
+        workload: A key of `workloads.WORKLOADS`.
+        ports: The port of the server, or of every node of a cluster or quorum.
+        tasks: Number of tasks, waiters or leases.
+        worker: Index of this worker within the run.
+        backend_url: The URL of the server, if it is not a Redis server.
+    """
+
+    client: str
+    workload: str
+    ports: tuple[int, ...]
+    tasks: int
+    window_s: float
+    warm_up_s: float
+    ttl_s: float = 10.0
+    worker: int = 0
+    time_limit_s: float = 15.0
+    backend_url: str = ""
+
+    @property
+    def port(self) -> int:
+        return self.ports[0]
+
+    @property
+    def urls(self) -> list[str]:
+        return [f"redis://127.0.0.1:{port}" for port in self.ports]
+
+    @property
+    def url(self) -> str:
+        return self.backend_url or self.urls[0]
+
+    def to_json(self) -> str:
+        return json.dumps(asdict(self))
+
+    @classmethod
+    def from_json(cls, text: str) -> Self:
+        fields = json.loads(text)
+        return cls(**{**fields, "ports": tuple(fields["ports"])})
+
+
+@dataclass(frozen=True)
+class CommandProfile:
+    """Separates the commands that a client sends from those that its scripts call.
+
+    The server's statistics count both in the same way.
+
+    Attributes:
+        direct_commands: Commands that the client sends, in addition to
+            `server_stats.CLIENT_ONLY_COMMANDS`.
+        script_commands: The direct commands that each of the client's scripts also calls once.
+    """
+
+    direct_commands: frozenset[str] = frozenset()
+    script_commands: frozenset[str] = frozenset()
 
 
 class LockHandle(NamedTuple):

@@ -17,9 +17,8 @@ from aiodlock._backends.redis.keys import build_channel, build_channel_prefix, b
 from aiodlock._core.clock import compute_extension_delay, compute_waiter_ttl
 from aiodlock._core.tokens import format_owner_token, generate_client_id
 
-from ..harness.worker_process import WorkerConfig
 from .aiodlock import PREFIX
-from .base import BaseAdapter, LockHandle
+from .base import BaseAdapter, LockHandle, WorkerConfig
 
 COMPARE_AND_DELETE: Final = (
     "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0"

@@ -10,9 +10,8 @@ from aiodlock._backends.redis.connection.protocol import compute_sha1
 from aiodlock._backends.redis.keys import build_channel_prefix, build_keys
 from aiodlock._core.tokens import format_owner_token, generate_client_id
 
-from ..harness.worker_process import WorkerConfig
 from .aiodlock import PREFIX
-from .base import BaseAdapter, LockHandle
+from .base import BaseAdapter, LockHandle, WorkerConfig
 from .baseline import (
     COMPARE_AND_DELETE,
     RawConnection,

@@ -7,9 +7,8 @@ from redis import Redis
 from aiodlock._backends.redis.keys import build_keys
 from aiodlock.sync import Lease, LockClient
 
-from ..harness.worker_process import WorkerConfig
 from .aiodlock import PREFIX
-from .base import BaseAdapter, LockHandle
+from .base import BaseAdapter, LockHandle, WorkerConfig
 
 
 class AiodlockSyncAdapter(BaseAdapter):

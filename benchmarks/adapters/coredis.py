@@ -5,8 +5,7 @@ from __future__ import annotations
 import coredis
 from coredis.patterns.lock import Lock
 
-from ..harness.worker_process import WorkerConfig
-from .base import BaseAdapter, LockHandle
+from .base import BaseAdapter, LockHandle, WorkerConfig
 
 SPARE_CONNECTIONS = 10
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from ..harness.worker_process import WorkerConfig
-from .base import BaseAdapter, LockHandle
+from .base import BaseAdapter, LockHandle, WorkerConfig
 
 
 class NoLockAdapter(BaseAdapter):

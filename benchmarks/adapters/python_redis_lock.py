@@ -5,8 +5,7 @@ from __future__ import annotations
 from redis import Redis
 from redis_lock import Lock
 
-from ..harness.worker_process import WorkerConfig
-from .base import LockHandle
+from .base import LockHandle, WorkerConfig
 
 SPARE_CONNECTIONS = 10
 

@@ -11,8 +11,7 @@ from redis.asyncio.cluster import ClusterNode
 from aiodlock._backends.redis.connection.protocol import compute_sha1
 from aiodlock.redispy import Lock as DropIn
 
-from ..harness.worker_process import WorkerConfig
-from .base import BaseAdapter, LockHandle, RedisPyAdapter
+from .base import BaseAdapter, LockHandle, RedisPyAdapter, WorkerConfig
 from .baseline import COMPARE_AND_DELETE
 
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from redlock import AsyncRedlock
 
-from ..harness.worker_process import WorkerConfig
-from .base import BaseAdapter, LockHandle
+from .base import BaseAdapter, LockHandle, WorkerConfig
 
 
 class RedlockNgAdapter(BaseAdapter):

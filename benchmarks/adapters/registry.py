@@ -11,9 +11,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, cast
 
-from ..harness.server_stats import CommandProfile
 from . import isolated_install
-from .base import LockAdapter
+from .base import CommandProfile, LockAdapter
 
 
 @dataclass(frozen=True)

@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
+from ..adapters import CommandProfile
 from ..scenarios import Scenario
 from . import server_stats
-from .server_stats import CommandProfile, Metrics, ServerSnapshot
+from .server_stats import Metrics, ServerSnapshot
 
 
 class HoldInterval(NamedTuple):

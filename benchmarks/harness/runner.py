@@ -12,14 +12,14 @@ from typing import Any, Final
 
 from aiodlock.testing import LockServer, lock_server, postgres_server
 
-from ..adapters import CLIENTS, isolated_install
+from ..adapters import CLIENTS, WorkerConfig, isolated_install
 from ..scenarios import QUICK_WARM_UP_S, WARM_UP_S, Scenario
 from . import environment
 from .faults import ServerFault, prepare_fault
 from .metrics import Measurement, RawMeasurement, compute_metrics
 from .results import BenchmarkResults, RunResult
 from .server_stats import ServerMonitor
-from .worker_process import DONE, END, GO, READY, WorkerConfig, WorkerError, WorkerProcess
+from .worker_process import DONE, END, GO, READY, WorkerError, WorkerProcess
 
 READY_TIMEOUT_S = 45.0
 DONE_TIMEOUT_S = 15.0

@@ -10,6 +10,8 @@ from redis.asyncio import Redis
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
+from ..adapters import CommandProfile
+
 Metrics = dict[str, float]
 QUERY_TIMEOUT_S = 10.0
 
@@ -106,21 +108,6 @@ CLIENT_ONLY_COMMANDS: Final = frozenset(
     {"evalsha", "eval", "blpop", "subscribe", "unsubscribe", "ssubscribe", "sunsubscribe", "ping"}
 )
 """Commands that scripts never call."""
-
-
-@dataclass(frozen=True)
-class CommandProfile:
-    """Separates the commands that a client sends from those that its scripts call.
-
-    The server's statistics count both in the same way.
-
-    Attributes:
-        direct_commands: Commands that the client sends, in addition to `CLIENT_ONLY_COMMANDS`.
-        script_commands: The direct commands that each of the client's scripts also calls once.
-    """
-
-    direct_commands: frozenset[str] = frozenset()
-    script_commands: frozenset[str] = frozenset()
 
 
 def diff_command_calls(before: ServerSnapshot, after: ServerSnapshot) -> dict[str, int]:

@@ -1,4 +1,4 @@
-"""Worker configuration and both ends of the protocol between the runner and a worker."""
+"""Both ends of the protocol between the runner and a worker."""
 
 from __future__ import annotations
 
@@ -11,11 +11,10 @@ import signal
 import sys
 import tempfile
 from asyncio.subprocess import PIPE
-from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final, Self
 
-from ..adapters import CLIENTS
+from ..adapters import CLIENTS, WorkerConfig
 from .environment import ROOT
 
 LOCK_NAME: Final = "bench"
@@ -25,50 +24,6 @@ READY: Final = "ready"
 GO: Final = "go"
 DONE: Final = "done"
 END: Final = "end"
-
-
-@dataclass(frozen=True)
-class WorkerConfig:
-    """The configuration of one worker process.
-
-    Attributes:
-        workload: A key of `workloads.WORKLOADS`.
-        ports: The port of the server, or of every node of a cluster or quorum.
-        tasks: Number of tasks, waiters or leases.
-        worker: Index of this worker within the run.
-        backend_url: The URL of the server, if it is not a Redis server.
-    """
-
-    client: str
-    workload: str
-    ports: tuple[int, ...]
-    tasks: int
-    window_s: float
-    warm_up_s: float
-    ttl_s: float = 10.0
-    worker: int = 0
-    time_limit_s: float = 15.0
-    backend_url: str = ""
-
-    @property
-    def port(self) -> int:
-        return self.ports[0]
-
-    @property
-    def urls(self) -> list[str]:
-        return [f"redis://127.0.0.1:{port}" for port in self.ports]
-
-    @property
-    def url(self) -> str:
-        return self.backend_url or self.urls[0]
-
-    def to_json(self) -> str:
-        return json.dumps(asdict(self))
-
-    @classmethod
-    def from_json(cls, text: str) -> Self:
-        fields = json.loads(text)
-        return cls(**{**fields, "ports": tuple(fields["ports"])})
 
 
 class ParentChannel:

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
-from ..adapters import LockAdapter
-from ..harness.worker_process import ParentChannel, WorkerConfig
+from ..adapters import LockAdapter, WorkerConfig
+from ..harness.worker_process import ParentChannel
 from .contended import run_contended
 from .held_leases import run_client_memory, run_held_leases, run_lock_memory
 from .idle_waiters import run_idle_waiters, run_queue_memory

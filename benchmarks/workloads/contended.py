@@ -6,9 +6,9 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
-from ..adapters import LockAdapter, LockHandle
+from ..adapters import LockAdapter, LockHandle, WorkerConfig
 from ..harness.metrics import HoldInterval
-from ..harness.worker_process import LOCK_NAME, ParentChannel, WorkerConfig
+from ..harness.worker_process import LOCK_NAME, ParentChannel
 from .concurrency import TaskPool
 
 DRAIN_TIMEOUT_S = 5.0

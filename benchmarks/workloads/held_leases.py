@@ -11,9 +11,9 @@ from typing import Any
 
 import redis
 
-from ..adapters import LockAdapter
+from ..adapters import LockAdapter, WorkerConfig
 from ..harness.metrics import compute_percentile
-from ..harness.worker_process import ParentChannel, WorkerConfig
+from ..harness.worker_process import ParentChannel
 
 ACQUIRE_BATCH_SIZE = 100
 TICK_S = 0.005

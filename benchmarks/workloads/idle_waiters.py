@@ -6,8 +6,8 @@ import asyncio
 import time
 from typing import Any
 
-from ..adapters import LockAdapter, LockHandle
-from ..harness.worker_process import LOCK_NAME, ParentChannel, WorkerConfig
+from ..adapters import LockAdapter, LockHandle, WorkerConfig
+from ..harness.worker_process import LOCK_NAME, ParentChannel
 from .concurrency import TaskPool
 
 SETTLE_S = 1.0

@@ -8,8 +8,8 @@ import time
 from collections.abc import Iterator
 from typing import Any, Final
 
-from ..adapters import LockAdapter
-from ..harness.worker_process import LOCK_NAME, ParentChannel, WorkerConfig
+from ..adapters import LockAdapter, WorkerConfig
+from ..harness.worker_process import LOCK_NAME, ParentChannel
 from .concurrency import TaskPool
 
 BYSTANDER_TTL_S: Final = 5.0

@@ -6,8 +6,8 @@ import asyncio
 import time
 from typing import Any
 
-from ..adapters import LockAdapter, LockHandle
-from ..harness.worker_process import ParentChannel, WorkerConfig
+from ..adapters import LockAdapter, LockHandle, WorkerConfig
+from ..harness.worker_process import ParentChannel
 from .concurrency import TaskPool
 
 DRAIN_TIMEOUT_S = 5.0
