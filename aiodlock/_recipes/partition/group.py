@@ -9,9 +9,10 @@ from ..._core import tokens
 from ..._core.backend import Acquisition, HolderRecord, LockSnapshot
 from ..._core.lock import Lock
 from ..._core.options import ResolvedOptions
+from ..._core.policy import LockPolicy
 from ..._core.runtime import ClientRuntime
 from ..._core.validation import describe_value, validate_name, validate_stable_name
-from ..shared_lock import READ_POLICY, SharedLockPolicy
+from ..shared_lock import READ_POLICY
 
 
 class PartitionGroup:
@@ -81,9 +82,13 @@ def is_member(record: HolderRecord) -> bool:
     return record.access == "reading" and tokens.is_partition_member_token(record.owner_token)
 
 
-class _MembershipPolicy(SharedLockPolicy):
+class _MembershipPolicy(LockPolicy):
+    """The policy for a read lock whose owner token identifies its holder as a member."""
+
+    token_suffix = tokens.READ_SUFFIX
+
     def create_acquisition(self, name: str, holder: str, number: int) -> Acquisition:
         return super().create_acquisition(name, holder, tokens.to_partition_token_number(number))
 
 
-_MEMBERSHIP_POLICY: Final = _MembershipPolicy(tokens.READ_SUFFIX)
+_MEMBERSHIP_POLICY: Final = _MembershipPolicy()
