@@ -39,7 +39,7 @@ from .._core.lease import InnerBlock, Lease, get_controller
 from .._core.lock import Lock
 from .._core.policy import request_leases
 from .._core.validation import LiteralName, describe_value, to_seconds, validate_stable_name
-from .._recipes.decorators import get_signature
+from .._recipes.signatures import get_signature
 from ..fencing import StaleFenceError
 from ._name_template import PathNameTemplate, make_validation_error
 
