@@ -1,27 +1,32 @@
 -- Store the caller's fencing token in the fence key, unless the key already holds an equal or
 -- greater token.
 --
--- KEYS[1]  fence (string): "<fencing token>/<claim ID>"; never expires
--- ARGV[1]  fencing token, in decimal without leading zeros
--- ARGV[2]  claim ID: a random value that lets the script recognize a request that was sent twice
+-- KEYS:
+--   fence_key  string: "<fencing token>/<claim ID>"; never expires
+-- ARGV:
+--   token      fencing token, in decimal without leading zeros
+--   claim_id   a random value that lets the script recognize a request that was sent twice
 --
 -- Returns nil if the claim succeeded. Otherwise returns the stored token, which is greater than or
--- equal to ARGV[1].
+-- equal to `token`.
 
-local stored = redis.call('GET', KEYS[1])
+local fence_key = KEYS[1]
+local token, claim_id = ARGV[1], ARGV[2]
+
+local stored = redis.call('GET', fence_key)
 if stored then
-  if stored == ARGV[1] .. '/' .. ARGV[2] then
+  if stored == token .. '/' .. claim_id then
     return false
   end
-  local token = string.match(stored, '^([1-9]%d*)/')
-  if not token then
+  local stored_token = string.match(stored, '^([1-9]%d*)/')
+  if not stored_token then
     return redis.error_reply('ERR the fence key contains other data instead of a fencing token')
   end
   -- Lua numbers are not exact above 2^53, so compare the tokens as strings. Tokens have no leading
   -- zeros, so a longer string is always a greater number.
-  if #token > #ARGV[1] or (#token == #ARGV[1] and token >= ARGV[1]) then
-    return token
+  if #stored_token > #token or (#stored_token == #token and stored_token >= token) then
+    return stored_token
   end
 end
-redis.call('SET', KEYS[1], ARGV[1] .. '/' .. ARGV[2])
+redis.call('SET', fence_key, token .. '/' .. claim_id)
 return false

@@ -1,10 +1,12 @@
 -- Finish acquiring a lock. claim.lua stored a temporary value (the claim) in the lock key. Replace
 -- the claim with the caller's real token, and set the TTL that the caller asked for.
 --
--- KEYS[1]  lock (string)
--- ARGV[1]  claim: the temporary value
--- ARGV[2]  token
--- ARGV[3]  TTL in ms, or "" for no expiry
+-- KEYS:
+--   lock_key  string
+-- ARGV:
+--   claim     the temporary value
+--   token     the caller's real token
+--   ttl_ms    TTL of the lock, or "" for no expiry
 --
 -- Returns:
 --   1  The key held the claim, and now holds the token.
@@ -13,13 +15,16 @@
 --      lock with the same token.
 --   0  The key holds neither the claim nor the token.
 
-local value = redis.pcall('GET', KEYS[1])
-if value == ARGV[1] then
-  if ARGV[3] == '' then
-    redis.call('SET', KEYS[1], ARGV[2])
+local lock_key = KEYS[1]
+local claim, token, ttl_ms = ARGV[1], ARGV[2], ARGV[3]
+
+local value = redis.pcall('GET', lock_key)
+if value == claim then
+  if ttl_ms == '' then
+    redis.call('SET', lock_key, token)
   else
-    redis.call('SET', KEYS[1], ARGV[2], 'PX', ARGV[3])
+    redis.call('SET', lock_key, token, 'PX', ttl_ms)
   end
   return 1
 end
-return value == ARGV[2] and 2 or 0
+return value == token and 2 or 0

@@ -253,7 +253,7 @@ def wrap_as_redis_error() -> Iterator[None]:
 
 
 _LUA_DIR: Final = resources.files("aiodlock._backends.redis") / "lua"
-_INCLUDE_PATTERN: Final = re.compile(r"^-- include (\w+)\n", re.MULTILINE)
+_INCLUDE_PATTERN: Final = re.compile(r"^ *-- include (\w+)\n", re.MULTILINE)
 
 
 def expand_includes(source: str) -> str:

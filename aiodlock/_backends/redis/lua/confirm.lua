@@ -6,42 +6,38 @@
 --
 -- This script never shortens the lock's TTL.
 --
--- KEYS[1]  lock (string)
--- KEYS[2]  fence (string)
--- ARGV[1]  owner token
--- ARGV[2]  TTL in ms
--- ARGV[3]  the agreed fencing token, or 0 if fencing is disabled (the node keeps its own token)
+-- KEYS:
+--   lock_key     string
+--   counter_key  string
+-- ARGV:
+--   token        owner token
+--   ttl_str      TTL in ms
+--   fencing_str  the agreed fencing token, or 0 if fencing is disabled (the node keeps its own
+--                token)
 --
 -- Returns:
 --   {1, remaining ms}       Confirmed.
 --   {0, lock value or nil}  The caller does not hold the lock. Nothing was changed.
 
--- include fencing_counter
--- include truncate
+local lock_key, counter_key = KEYS[1], KEYS[2]
+local token, ttl_str, fencing_str = ARGV[1], ARGV[2], ARGV[3]
 
-local value = redis.call('GET', KEYS[1])
-local owner_prefix = ARGV[1] .. '/'
+-- include extend_ttl
+-- include raise_counter
+
+local value = redis.call('GET', lock_key)
+local owner_prefix = token .. '/'
 if not value or string.sub(value, 1, #owner_prefix) ~= owner_prefix then
+  -- include truncate
   return {0, truncate(value)}
 end
 
--- A server that is out of memory rejects SET. Run each SET below only if the stored value must
--- change, so that such a server can still extend the lock.
-if ARGV[3] ~= '0' then
-  -- Fencing tokens must never decrease, so overwrite the counter only if the quorum's token is
-  -- larger. If the counter holds invalid data, leave it unchanged and still extend the lease. That
-  -- is safe because this node issues no new tokens until the counter is repaired.
-  local last_fencing_token = read_counter()
-  if last_fencing_token and last_fencing_token < tonumber(ARGV[3]) then
-    write_counter(ARGV[3])
-  end
-  if value ~= owner_prefix .. ARGV[3] then
-    redis.call('SET', KEYS[1], owner_prefix .. ARGV[3], 'KEEPTTL')
+-- A server that is out of memory rejects SET. Write the counter and the lock only if the stored
+-- value must change, so that such a server can still extend the lock.
+if fencing_str ~= '0' then
+  raise_counter(fencing_str)
+  if value ~= owner_prefix .. fencing_str then
+    redis.call('SET', lock_key, owner_prefix .. fencing_str, 'KEEPTTL')
   end
 end
-local remaining_ms = redis.call('PTTL', KEYS[1])
-if remaining_ms < tonumber(ARGV[2]) then
-  redis.call('PEXPIRE', KEYS[1], ARGV[2])
-  remaining_ms = tonumber(ARGV[2])
-end
-return {1, remaining_ms}
+return {1, extend_ttl(lock_key, tonumber(ttl_str), ttl_str)}

@@ -8,18 +8,23 @@
 -- break_lock() also uses this script to delete the cached result of a `once` call, whose value
 -- starts with "<fencing token>/".
 --
--- KEYS[1]  lock or result (string)
--- ARGV[1]  owner token of the lock, or fencing token of the result
+-- KEYS:
+--   key    string: the lock or the result
+-- ARGV:
+--   token  owner token of the lock, or fencing token of the result
 --
 -- Returns:
 --   {1, nil}                Deleted.
 --   {0, lock value or nil}  The caller does not hold the lock.
 
+local key = KEYS[1]
+local token = ARGV[1]
+
 -- include truncate
 
-local value = redis.call('GET', KEYS[1])
-if value and string.sub(value, 1, #ARGV[1] + 1) == ARGV[1] .. '/' then
-  redis.call('DEL', KEYS[1])
+local value = redis.call('GET', key)
+if value and string.sub(value, 1, #token + 1) == token .. '/' then
+  redis.call('DEL', key)
   return {1, false}
 end
 return {0, truncate(value)}

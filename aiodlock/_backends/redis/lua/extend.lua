@@ -6,29 +6,30 @@
 -- not exist. This script therefore uses only one key per lock, and a cluster client passes only one
 -- lock per call.
 --
--- KEYS[n]      lock (string)
--- ARGV[1]      TTL in ms
--- ARGV[n + 1]  expected value of KEYS[n]: "<owner token>/<fencing token>"
+-- KEYS:
+--   lock_keys       one string per lock
+-- ARGV:
+--   ttl_str         TTL in ms
+--   expected_value  one per lock: "<owner token>/<fencing token>"
 --
 -- Returns a flat list with two items per lock:
 --   1, remaining ms       Extended.
 --   0, lock value or nil  The caller does not hold the lock. Nothing was changed.
 --   0, error              The key could not be read. Nothing was changed.
 
+local lock_keys, ttl_str = KEYS, ARGV[1]
+
+-- include extend_ttl
 -- include truncate
 
-local ttl_ms = tonumber(ARGV[1])
+local ttl_ms = tonumber(ttl_str)
 local reply = {}
-for n, lock in ipairs(KEYS) do
+for n, lock_key in ipairs(lock_keys) do
+  local expected_value = ARGV[n + 1]
   -- Use pcall so that one key of the wrong type does not stop the other locks from being extended.
-  local value = redis.pcall('GET', lock)
-  if value == ARGV[n + 1] then
-    local remaining_ms = redis.call('PTTL', lock)
-    if remaining_ms < ttl_ms then
-      redis.call('PEXPIRE', lock, ARGV[1])
-      remaining_ms = ttl_ms
-    end
-    reply[2 * n - 1], reply[2 * n] = 1, remaining_ms
+  local value = redis.pcall('GET', lock_key)
+  if value == expected_value then
+    reply[2 * n - 1], reply[2 * n] = 1, extend_ttl(lock_key, ttl_ms, ttl_str)
   else
     reply[2 * n - 1], reply[2 * n] = 0, truncate(value)
   end

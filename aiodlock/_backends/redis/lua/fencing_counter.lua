@@ -1,5 +1,6 @@
--- Functions for the fencing counter in KEYS[2], which stores the last fencing token that was issued
--- to any lock in the hash slot. This file is not a standalone script: other scripts include it.
+-- Functions for the fencing counter, which stores the last fencing token that was issued to any
+-- lock in the hash slot. This file is not a standalone script. The including script must define
+-- `counter_key`.
 
 -- Return the last fencing token. Return 0 if the counter does not exist, or nil if it is invalid.
 --
@@ -7,12 +8,12 @@
 -- numbers lose precision and tokens could repeat. Tokens are based on the server's Unix time in
 -- microseconds, so they will not reach the limit until the year 2255.
 local function read_counter()
-  local counter = redis.pcall('GET', KEYS[2])
+  local counter = redis.pcall('GET', counter_key)
   -- A WRONGTYPE error means that the counter is invalid, so the function returns nil below. Any
   -- other error, such as a denied permission, must end the script. Repeat the command without pcall
   -- to raise that error.
   if type(counter) == 'table' and not string.find(tostring(counter.err), 'WRONGTYPE', 1, true) then
-    counter = redis.call('GET', KEYS[2])
+    counter = redis.call('GET', counter_key)
   end
   if not counter then
     return 0
@@ -25,9 +26,9 @@ end
 
 -- Store the last fencing token for one day (86400 s).
 local function write_counter(fencing_str)
-  redis.call('SET', KEYS[2], fencing_str, 'EX', 86400)
+  redis.call('SET', counter_key, fencing_str, 'EX', 86400)
 end
 
 local function invalid_counter_error()
-  return redis.error_reply('WRONGTYPE Invalid fencing counter ' .. KEYS[2])
+  return redis.error_reply('WRONGTYPE Invalid fencing counter ' .. counter_key)
 end

@@ -5,12 +5,13 @@
 -- not see extensions made on this server. The lease could expire on the previous primary, and one
 -- of those clients could then acquire the lock while the holder is still using it.
 --
--- Takes the keys and arguments of the main script, plus those listed in grace_term.lua.
+-- Takes the keys and arguments of the main script, plus those listed in grace_args.lua.
 --
 -- Returns a NEWPRIMARY error until all clients have had time to switch to this server.
 
 do
--- include grace_term
+  -- include grace_args
+  -- include grace_term
 
   if window_left_ms > 0 then
     return redis.error_reply(string.format(

@@ -1,13 +1,16 @@
 -- Report whether clients use the `failover_grace` option on this server. Read-only.
 --
--- KEYS[1]  marker (string) that stores the state of `failover_grace`, see grace_marker.lua
+-- KEYS:
+--   marker_key  string that stores the state of `failover_grace`, see grace_marker.lua
 --
 -- Returns {value of `failover_grace`, time left in the current grace period}, both in ms. Returns
 -- {0, 0} if there is no marker.
 
+local marker_key = KEYS[1]
+
 -- include grace_marker
 
-local marker_id, epoch, grace_ms = parse_marker(redis.call('GET', KEYS[1]))
+local marker_id, epoch, grace_ms = parse_marker(redis.call('GET', marker_key))
 if not marker_id then
   return {0, 0}
 end
@@ -16,5 +19,5 @@ end
 if marker_id ~= (read_replication_id() or marker_id) then
   return {grace_ms, grace_ms + (epoch == '' and 0 or SENTINEL_WINDOW_MS)}
 end
-local _, grace_left_ms = compute_delays(KEYS[1], epoch, grace_ms)
+local _, grace_left_ms = compute_delays(marker_key, epoch, grace_ms)
 return {grace_ms, math.max(grace_left_ms, 0)}

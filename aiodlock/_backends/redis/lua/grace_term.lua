@@ -1,22 +1,15 @@
 -- Start a grace period if the server has restarted, was promoted to primary or was flushed since
--- the last call. This file is not a standalone script: other scripts include it.
+-- the last call. This file is not a standalone script: other scripts include it, after
+-- grace_args.lua.
 --
--- With `failover_grace`, the client adds one key and two arguments to the script call. This code
--- reads them and removes them from KEYS and ARGV, so that the main script works unchanged.
---
--- first key             marker (string), see grace_marker.lua
--- second-last argument  Sentinel's configuration epoch, which increases with each failover, or ""
---                       if the client does not use Sentinel
--- last argument         the client's failover_grace in ms
---
--- The main script can use the variables `marker`, `grace_ms`, `window_left_ms` (the time until
--- leases may be extended) and `grace_left_ms` (the time until locks may be acquired).
+-- The main script can use `read_clock` and the variables `marker`, `grace_ms`, `window_left_ms`
+-- (the time until leases may be extended) and `grace_left_ms` (the time until locks may be
+-- acquired).
 
+-- include clock
 -- include grace_marker
 
-local marker_key = table.remove(KEYS, 1)
-local client_grace_ms = tonumber(table.remove(ARGV))
-local client_epoch = table.remove(ARGV)
+local client_grace_ms = tonumber(client_grace_str)
 
 -- A server gets a new replication ID when it becomes the primary, so a changed ID reveals a
 -- failover. Check the ID in every call, because a connection can stay open while REPLICAOF demotes
@@ -33,10 +26,9 @@ local marker_id, epoch, grace_ms = parse_marker(marker)
 -- failover. To detect this case, also check Sentinel's configuration epoch, which changes with
 -- every failover.
 if marker_id ~= replication_id or (client_epoch ~= '' and client_epoch ~= epoch) then
-  local time = redis.call('TIME')
+  local now_us = read_clock()
   epoch, grace_ms = client_epoch, client_grace_ms
-  marker = string.format(
-    '%s:%s:%.0f:%.0f', replication_id, epoch, grace_ms, time[1] * 1000000 + time[2])
+  marker = string.format('%s:%s:%.0f:%.0f', replication_id, epoch, grace_ms, now_us)
   redis.call('SET', marker_key, marker, 'PX', string.format('%.0f', MARKER_TTL_MS))
 elseif client_grace_ms > grace_ms then
   -- This client has a longer `failover_grace` than the one stored on the server. Store the longer

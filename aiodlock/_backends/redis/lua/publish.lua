@@ -1,5 +1,5 @@
 -- Code that sends a notification to a waiter's client. This file is not a standalone script: the
--- scripts that wake waiters include it. KEYS[1] must be the lock key.
+-- scripts that wake waiters include it. They must define `lock_key`.
 --
 -- Each client has its own channel, whose name is the channel prefix followed by the client ID.
 --
@@ -14,7 +14,7 @@ local function publish(prefix, waiter)
   local client_id = string.match(waiter, '^[^:]*:([^:]*)')
   if string.sub(prefix, -2) == '{}' then
     prefix = string.sub(prefix, 1, -3)
-    local shard_channel = prefix .. string.match(KEYS[1], '{[^}]*}') .. client_id
+    local shard_channel = prefix .. string.match(lock_key, '{[^}]*}') .. client_id
     local receivers = redis.pcall('SPUBLISH', shard_channel, waiter)
     -- If no one received the message, fall back to PUBLISH. The waiter's client may not have
     -- subscribed to the shard channel on this node yet, for example just after a failover.

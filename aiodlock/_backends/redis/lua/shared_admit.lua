@@ -2,13 +2,13 @@
 -- standalone script: shared_acquire.lua and shared_release.lua include it.
 --
 -- The code removes expired holders, and defines the functions that turn waiters into holders. The
--- including script must include fencing_counter.lua, and provide KEYS[1..5] and these local
--- variables: token, ttl_ms, is_downgraded, last_fencing_token, now_us, now_ms, channel_prefix and
--- own_client_id.
+-- including script must include constants.lua, dequeue.lua, extend_ttl.lua and fencing_counter.lua.
+-- It must also define the five keys of shared_acquire.lua and these local variables: token, ttl_ms,
+-- is_downgraded, last_fencing_token, now_us, now_ms, channel_prefix and own_client_id.
 
 -- If the first member of the lock key's sorted set is not an owner token, the key belongs to
 -- another application. Fail now, so that the code below does not delete that application's data.
-local first_holder = redis.call('ZRANGE', KEYS[1], 0, 0)[1]
+local first_holder = redis.call('ZRANGE', lock_key, 0, 0)[1]
 if first_holder and not string.match(first_holder, ':%d+[rws]%d*$') then
   return redis.error_reply('WRONGTYPE The key holds other data')
 end
@@ -16,11 +16,11 @@ end
 -- A long script would block the server, so remove at most 50 expired holders per call.
 -- `is_truncated` is true if this call may have left work undone, because it reached either this
 -- limit or the limit on waiters in admit_waiters().
-local expired = redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', now_ms, 'LIMIT', 0, 50)
+local expired = redis.call('ZRANGEBYSCORE', lock_key, '-inf', now_ms, 'LIMIT', 0, 50)
 local is_truncated = #expired == 50
 for _, member in ipairs(expired) do
-  redis.call('ZREM', KEYS[1], member)
-  redis.call('ZREM', KEYS[5], member, '+' .. member)
+  redis.call('ZREM', lock_key, member)
+  redis.call('ZREM', grants_key, member, '+' .. member)
 end
 
 local is_semaphore = string.match(token, ':%d+s%d+$') ~= nil
@@ -37,17 +37,17 @@ local function max_holders_for(member)
     return tonumber(permits) or 0
   end
   if kind == 'r' or (is_downgraded and member == token)
-    or redis.call('ZSCORE', KEYS[5], '+' .. member) then
+    or redis.call('ZSCORE', grants_key, '+' .. member) then
     return math.huge
   end
   return 1
 end
 
-local holder_count = redis.call('ZCARD', KEYS[1])
+local holder_count = redis.call('ZCARD', lock_key)
 if holder_count == 0 then
-  -- KEYS[5] stores the holders' fencing tokens. If Redis evicted the lock key, KEYS[5] may still
-  -- contain the tokens of former holders, so delete it.
-  redis.call('DEL', KEYS[5])
+  -- `grants_key` stores the holders' fencing tokens. If Redis evicted the lock key, `grants_key`
+  -- may still contain the tokens of former holders, so delete it.
+  redis.call('DEL', grants_key)
 end
 
 -- Each holder limits how many holders the lock may have at once. For example, a writer allows only
@@ -59,7 +59,7 @@ local function recompute_limit()
   strictest, max_holders = nil, math.huge
   -- For a semaphore, read every holder. For a read-write lock, read only the first holder, because
   -- the holders are either all readers or a single writer.
-  for _, holder in ipairs(redis.call('ZRANGE', KEYS[1], 0, is_semaphore and -1 or 0)) do
+  for _, holder in ipairs(redis.call('ZRANGE', lock_key, 0, is_semaphore and -1 or 0)) do
     local limit = max_holders_for(holder)
     if limit < max_holders then
       strictest, max_holders = holder, limit
@@ -70,16 +70,17 @@ end
 -- Each holder of a semaphore specifies a permit limit. If the limits differ, the lowest applies.
 -- Finding it means reading every holder, which is slow if there are many. With more than 10
 -- holders, the script therefore caches which holder has the lowest limit. The cache is an entry in
--- the sorted set KEYS[5], and consists of "<" followed by that holder's owner token.
+-- the sorted set `grants_key`, and consists of "<" followed by that holder's owner token.
 --
 -- The entry can become outdated, for example if another version of this script adds a holder
 -- without updating it. To detect this, the script stores the latest fencing token as the entry's
 -- score (negated, so that the entry sorts first). If any holder has a larger fencing token, that
 -- holder was added after the entry was written, so the script ignores the entry.
 local cache_entry = is_semaphore and holder_count > 10
-  and redis.call('ZRANGE', KEYS[5], 0, 0, 'WITHSCORES') or {}
+  and redis.call('ZRANGE', grants_key, 0, 0, 'WITHSCORES') or {}
 local uses_cache = cache_entry[1] and tonumber(cache_entry[2]) < 0
-  and tonumber(redis.call('ZRANGE', KEYS[5], -1, -1, 'WITHSCORES')[2]) <= -tonumber(cache_entry[2])
+  and tonumber(redis.call('ZRANGE', grants_key, -1, -1, 'WITHSCORES')[2])
+    <= -tonumber(cache_entry[2])
 if uses_cache then
   strictest = string.sub(cache_entry[1], 2)
   max_holders = max_holders_for(strictest)
@@ -94,7 +95,7 @@ local function has_room_for(member)
   -- The cached limit on the number of holders may be out of date. If the holder that set the limit
   -- has left, the real limit may be higher, so recompute the limit before turning `member` away.
   if uses_cache and holder_count >= max_holders
-    and not redis.call('ZSCORE', KEYS[1], strictest) then
+    and not redis.call('ZSCORE', lock_key, strictest) then
     uses_cache = false
     recompute_limit()
   end
@@ -106,13 +107,12 @@ local max_ttl_ms = 0
 local function add_holder(member, holder_ttl_ms)
   last_fencing_token = math.max(last_fencing_token + 1, now_us)
   local fencing_str = string.format('%.0f', last_fencing_token)
-  redis.call('ZADD', KEYS[1], string.format('%.0f', now_ms + holder_ttl_ms), member)
-  redis.call('ZADD', KEYS[5], fencing_str, member)
+  redis.call('ZADD', lock_key, string.format('%.0f', now_ms + holder_ttl_ms), member)
+  redis.call('ZADD', grants_key, fencing_str, member)
   if is_downgraded and member == token then
-    redis.call('ZADD', KEYS[5], 0, '+' .. member)
+    redis.call('ZADD', grants_key, 0, '+' .. member)
   end
-  redis.call('ZREM', KEYS[3], member)
-  redis.call('ZREM', KEYS[4], member)
+  dequeue(member)
   holder_count = holder_count + 1
   local limit = max_holders_for(member)
   if limit < max_holders then
@@ -123,25 +123,18 @@ local function add_holder(member, holder_ttl_ms)
 end
 
 local function set_waiter_deadline(member, deadline_ms)
-  redis.call('ZADD', KEYS[4], string.format('%.0f', deadline_ms), member)
-  -- The `alive` key must outlast the queue entries whose deadlines it stores. An entry lasts at
-  -- most 6000 ms, so give the key a TTL of twice that, 12000 ms. If the key already has a longer
-  -- TTL, keep the longer one, because the key may also hold tombstones (markers of released
-  -- acquisitions) that must not expire early.
-  if redis.call('PTTL', KEYS[4]) < 12000 then
-    redis.call('PEXPIRE', KEYS[4], 12000)
-  end
+  redis.call('ZADD', alive_key, string.format('%.0f', deadline_ms), member)
+  extend_ttl(alive_key, QUEUE_TTL_MS)
 end
 
 -- Return the waiter's deadline, which is the time in ms at which its queue entry expires.
 --
--- A queue entry lasts at most 6000 ms. If the stored deadline is further away than that (the
--- server's clock was set back) or is missing (Redis evicted the key), reset it to 6000 ms from now.
--- The default of 6001 below makes a missing deadline trigger the reset.
+-- A deadline can be more than MAX_WAITER_TTL_MS away if the server's clock was set back, or missing
+-- if Redis evicted `alive_key`. In both cases, reset it to MAX_WAITER_TTL_MS from now.
 local function get_waiter_deadline(member)
-  local deadline_ms = tonumber(redis.call('ZSCORE', KEYS[4], member) or now_ms + 6001)
-  if deadline_ms > now_ms + 6000 then
-    deadline_ms = now_ms + 6000
+  local deadline_ms = tonumber(redis.call('ZSCORE', alive_key, member) or math.huge)
+  if deadline_ms > now_ms + MAX_WAITER_TTL_MS then
+    deadline_ms = now_ms + MAX_WAITER_TTL_MS
     set_waiter_deadline(member, deadline_ms)
   end
   return deadline_ms
@@ -168,13 +161,12 @@ end
 -- reached the end of the queue.
 local function admit_waiters()
   for _ = 1, 20 do
-    local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]
+    local head = redis.call('ZRANGE', queue_key, 0, 0)[1]
     local deadline_ms = head and get_waiter_deadline(head)
     -- Drop the queue entry if it has expired, or if the waiter is already a holder, which can
     -- happen after a failover. Granting the lock to a holder again could shorten its lease.
-    if head and (deadline_ms <= now_ms or redis.call('ZSCORE', KEYS[1], head)) then
-      redis.call('ZREM', KEYS[3], head)
-      redis.call('ZREM', KEYS[4], head)
+    if head and (deadline_ms <= now_ms or redis.call('ZSCORE', lock_key, head)) then
+      dequeue(head)
     elseif not head or not has_room_for(head) then
       return not head
     elseif head == token then
@@ -191,7 +183,7 @@ end
 -- that case, wake one waiter, so that it polls at once and runs the script again. Choose the newest
 -- waiter, which is the least likely to have crashed.
 local function wake_newest_if_truncated()
-  local newest = is_truncated and redis.call('ZRANGE', KEYS[3], -1, -1)[1]
+  local newest = is_truncated and redis.call('ZRANGE', queue_key, -1, -1)[1]
   if newest then
     notify(newest)
   end
@@ -204,20 +196,18 @@ local function commit_grants()
   local is_cache_stale = max_ttl_ms > 0 or (cache_entry[1] and not uses_cache)
   if is_cache_stale and holder_count > 10
     and strictest and max_holders > 0 and last_fencing_token > 0 then
-    for _, old_entry in ipairs(redis.call('ZRANGEBYSCORE', KEYS[5], '-inf', '(0')) do
-      redis.call('ZREM', KEYS[5], old_entry)
+    for _, old_entry in ipairs(redis.call('ZRANGEBYSCORE', grants_key, '-inf', '(0')) do
+      redis.call('ZREM', grants_key, old_entry)
     end
     -- A server that is out of memory can reject ZADD. Use pcall to ignore that error. This entry
     -- only caches the semaphore's number of permits, which can be recomputed from the holders.
-    redis.pcall('ZADD', KEYS[5], string.format('%.0f', -last_fencing_token), '<' .. strictest)
+    redis.pcall('ZADD', grants_key, string.format('%.0f', -last_fencing_token), '<' .. strictest)
   end
   if max_ttl_ms == 0 then
     return
   end
   write_counter(string.format('%.0f', last_fencing_token))
-  for _, key in ipairs({KEYS[1], KEYS[5]}) do
-    if redis.call('PTTL', key) < max_ttl_ms then
-      redis.call('PEXPIRE', key, string.format('%.0f', max_ttl_ms))
-    end
-  end
+  local max_ttl_str = string.format('%.0f', max_ttl_ms)
+  extend_ttl(lock_key, max_ttl_ms, max_ttl_str)
+  extend_ttl(grants_key, max_ttl_ms, max_ttl_str)
 end

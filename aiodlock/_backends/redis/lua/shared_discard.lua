@@ -5,9 +5,14 @@
 -- runs this single-key script instead. This script does not notify waiters, so they learn of the
 -- release at their next poll.
 --
--- KEYS[1]  lock (zset)
--- ARGV[1]  owner token
+-- KEYS:
+--   lock_key  zset
+-- ARGV:
+--   token     owner token
 --
 -- Returns {1} if the holder was removed, else {0}.
 
-return {redis.call('ZREM', KEYS[1], ARGV[1])}
+local lock_key = KEYS[1]
+local token = ARGV[1]
+
+return {redis.call('ZREM', lock_key, token)}

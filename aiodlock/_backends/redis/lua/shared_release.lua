@@ -1,71 +1,74 @@
 -- Release a read-write lock or a semaphore, remove the caller from the queue of waiters, or
 -- downgrade a writer to a reader. Then grant the lock to as many waiters as there is room for.
 --
--- KEYS[1..5]  lock, fence, queue, alive and grants, as in shared_acquire.lua
--- ARGV[1]     owner token
--- ARGV[2]     0 to release
---             1 to release and leave a tombstone. For 60 s, the tombstone makes the server reject
---               acquire requests with this owner token that arrive late.
---             r to downgrade a writer to a reader
--- ARGV[3]     channel prefix
--- ARGV[4]     the caller's client ID. If the lock is handed off to a waiter of the same client, the
---             client learns this from the reply, so no message is published.
+-- KEYS:
+--   lock_key, counter_key, queue_key, alive_key and grants_key, as in shared_acquire.lua
+-- ARGV:
+--   token           owner token
+--   mode            0 to release.
+--                   1 to release and leave a tombstone. For TOMBSTONE_TTL_MS, the tombstone makes
+--                   the server reject acquire requests with this owner token that arrive late.
+--                   r to downgrade a writer to a reader.
+--   channel_prefix  as described in publish.lua
+--   own_client_id   the caller's client ID. If the lock is handed off to a waiter of the same
+--                   client, the client learns this from the reply, so no message is published.
 --
 -- Returns a list. The first item is 1 if the caller was a holder, else 0. The other items are the
 -- owner tokens of the waiters that the calling client must wake itself.
 
--- include fencing_counter
-
-local token, channel_prefix, own_client_id = ARGV[1], ARGV[3], ARGV[4]
+local lock_key, counter_key, queue_key, alive_key = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
+local grants_key = KEYS[5]
+local token, mode, channel_prefix, own_client_id = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 
 -- Fast path: nobody is waiting, and the caller wants neither a tombstone nor a downgrade.
-if ARGV[2] == '0' and redis.call('EXISTS', KEYS[3], KEYS[4]) == 0 then
-  local removed = redis.call('ZREM', KEYS[1], token)
-  redis.pcall('ZREM', KEYS[5], token, '+' .. token)
+if mode == '0' and redis.call('EXISTS', queue_key, alive_key) == 0 then
+  local removed = redis.call('ZREM', lock_key, token)
+  redis.pcall('ZREM', grants_key, token, '+' .. token)
   return {removed}
 end
 
+-- include clock
+-- include constants
+-- include dequeue
+-- include extend_ttl
+-- include fencing_counter
+
 -- ZSCORE fails if the lock key has the wrong Redis type. Use pcall so that the script continues,
 -- because the caller may be a waiter that needs to be removed from the queue.
-local expires_at_ms = redis.pcall('ZSCORE', KEYS[1], token)
+local expires_at_ms = redis.pcall('ZSCORE', lock_key, token)
 local was_owned = type(expires_at_ms) == 'string' and 1 or 0
 
 -- Another application may have stored data of the wrong Redis type in one of the lock's helper
 -- keys, such as the queue. The holder must still be able to release the lock. Do not hand the lock
 -- off to a waiter in this case, because a hand-off needs the helper keys.
-local stored_fencing_str = redis.pcall('ZSCORE', KEYS[5], token)
+local stored_fencing_str = redis.pcall('ZSCORE', grants_key, token)
 for _, reply in ipairs({stored_fencing_str,
-                        redis.pcall('ZSCORE', KEYS[3], token),
-                        redis.pcall('ZSCORE', KEYS[4], token)}) do
+                        redis.pcall('ZSCORE', queue_key, token),
+                        redis.pcall('ZSCORE', alive_key, token)}) do
   if type(reply) == 'table' and reply.err then
-    if was_owned == 0 or ARGV[2] == 'r' then
+    if was_owned == 0 or mode == 'r' then
       return reply
     end
-    redis.call('ZREM', KEYS[1], token)
-    redis.pcall('ZREM', KEYS[5], token, '+' .. token)
+    redis.call('ZREM', lock_key, token)
+    redis.pcall('ZREM', grants_key, token, '+' .. token)
     return {1}
   end
 end
 
-local time = redis.call('TIME')
-local now_us = time[1] * 1000000 + time[2]
-local now_ms = math.floor(now_us / 1000)
+local now_us, now_ms = read_clock()
 
-redis.call('ZREM', KEYS[3], token)
-redis.call('ZREM', KEYS[4], token)
-if ARGV[2] == '1' then
-  redis.call('ZADD', KEYS[4], string.format('%.0f', now_ms + 60000), '!' .. token)
-  if redis.call('PTTL', KEYS[4]) < 60000 then
-    redis.call('PEXPIRE', KEYS[4], 60000)
-  end
+dequeue(token)
+if mode == '1' then
+  redis.call('ZADD', alive_key, string.format('%.0f', now_ms + TOMBSTONE_TTL_MS), '!' .. token)
+  extend_ttl(alive_key, TOMBSTONE_TTL_MS)
 end
 -- The code below fails if the lock key has the wrong Redis type. It must therefore run after the
 -- caller has been removed from the queue, or the failure would leave the queue entry behind.
-if ARGV[2] ~= 'r' then
-  redis.call('ZREM', KEYS[1], token)
-  redis.call('ZREM', KEYS[5], token, '+' .. token)
+if mode ~= 'r' then
+  redis.call('ZREM', lock_key, token)
+  redis.call('ZREM', grants_key, token, '+' .. token)
 elseif stored_fencing_str and was_owned == 1 and tonumber(expires_at_ms) > now_ms then
-  redis.call('ZADD', KEYS[5], 0, '+' .. token)
+  redis.call('ZADD', grants_key, 0, '+' .. token)
 else
   was_owned = 0
 end

@@ -4,23 +4,28 @@
 -- result again. Some waiters may want the lock itself and not the result of `once`. Those waiters
 -- rejoin the queue at their next poll.
 --
--- KEYS[1]  lock (string)
--- KEYS[2]  queue (zset)
--- KEYS[3]  result (string)
--- ARGV[1]  lease value: "<owner token>/<fencing token>"
--- ARGV[2]  result, with the prefix "<fencing token>/", which is unique to this run
--- ARGV[3]  result TTL in ms
--- ARGV[4]  channel prefix
+-- KEYS:
+--   lock_key        string
+--   queue_key       zset
+--   result_key      string
+-- ARGV:
+--   lease_value     "<owner token>/<fencing token>"
+--   result          starts with "<fencing token>/", which is unique to this run
+--   result_ttl_ms   how long to cache the result
+--   channel_prefix  as described in publish.lua
 --
 -- Returns:
 --   {1, nil}                The result was stored, by this call or by an earlier attempt.
 --   {0, lock value or nil}  The caller does not hold the lock. Nothing was changed.
 
+local lock_key, queue_key, result_key = KEYS[1], KEYS[2], KEYS[3]
+local lease_value, result, result_ttl_ms, channel_prefix = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
+
 -- include truncate
 
-local value = redis.call('GET', KEYS[1])
-if value ~= ARGV[1] then
-  if redis.call('GET', KEYS[3]) == ARGV[2] then
+local value = redis.call('GET', lock_key)
+if value ~= lease_value then
+  if redis.call('GET', result_key) == result then
     return {1, false}
   end
   return {0, truncate(value)}
@@ -30,10 +35,10 @@ end
 
 -- A long script would block the server, so wake only the first 300 waiters (indexes 0 to 299). The
 -- other waiters find the result at their next poll. Waiters poll at least every 2 s.
-local waiters = redis.call('ZRANGE', KEYS[2], 0, 299)
-redis.call('SET', KEYS[3], ARGV[2], 'PX', ARGV[3])
-redis.call('DEL', KEYS[1], KEYS[2])
+local waiters = redis.call('ZRANGE', queue_key, 0, 299)
+redis.call('SET', result_key, result, 'PX', result_ttl_ms)
+redis.call('DEL', lock_key, queue_key)
 for _, waiter in ipairs(waiters) do
-  publish(ARGV[4], waiter)
+  publish(channel_prefix, waiter)
 end
 return {1, false}
