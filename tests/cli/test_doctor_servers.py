@@ -33,6 +33,7 @@ from tests.support.polling import wait_until
 from tests.support.processes.base import PythonProcess
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.keys import counter_key
+from tests.support.redis.script_check import check_script
 from tests.support.servers import redis as redis_servers
 from tests.support.servers.redis import (
     CLUSTER_PERMISSIONS,
@@ -570,6 +571,13 @@ async def test_command_unsupported_by_proxy_is_reported(
     result = await run_doctor(server.url)
     assert "unsupported" in result.bad[kind]
     assert ("permissions" in result.ok) == (kind == "check-skipped")
+
+
+async def test_refused_script_is_not_mistaken_for_a_missing_permission(proxy: ChaosProxy) -> None:
+    proxy.rewrite_request = check_script
+    result = await run_doctor(proxy.url)
+    assert "missing-permissions" not in result.bad
+    assert "EVAL: bad lua script" in result.output
 
 
 async def test_unresponsive_server_is_reported_as_unreachable(proxy: ChaosProxy) -> None:

@@ -8,7 +8,7 @@ import socket
 import ssl
 import struct
 from collections import Counter, deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from typing import Literal, Self
 
@@ -60,6 +60,7 @@ class ChaosProxy:
         connections: The number of connections accepted so far.
         connect_delay_s: How long each new connection waits before it is forwarded.
         requests: The number of requests received so far, by upper-case command name.
+        rewrite_request: Returns the request to forward in place of the client's. Needs `is_resp`.
     """
 
     def __init__(
@@ -70,6 +71,7 @@ class ChaosProxy:
         self.connections = 0
         self.connect_delay_s = 0.0
         self.requests: Counter[str] = Counter()
+        self.rewrite_request: Callable[[bytes], bytes] = lambda request: request
         self.server_port = server_port
         self.forwarding = asyncio.Event()
         self.forwarding.set()
@@ -249,7 +251,8 @@ class _RespConnection:
             self.is_subscriber = self.is_subscriber or command in SUBSCRIBE_COMMANDS
             drop = _match_fault(self._proxy.reply_drops, request)
             self._reply_faults.append((drop, _match_delay(self._proxy.reply_delays, request)))
-            output.put(request, _match_delay(self._proxy.request_delays, request))
+            delay = _match_delay(self._proxy.request_delays, request)
+            output.put(self._proxy.rewrite_request(request), delay)
         self.is_open = False
         output.put(None)
 

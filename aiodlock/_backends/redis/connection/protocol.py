@@ -51,6 +51,12 @@ _KEY_DENIED_PATTERN: Final = re.compile(r"access (?:a key|one of the keys|the '.
 # Matches the error that `fencing_counter.lua` returns, and captures the counter's key.
 _INVALID_COUNTER_PATTERN: Final = re.compile(r"Invalid fencing counter (.*\}:fence)")
 
+# Matches the errors of a server or proxy that refuses the text of a script, so that a retry cannot
+# succeed. The first is from Redis, and the others are from Alibaba Cloud.
+_SCRIPT_REFUSED_PATTERN: Final = re.compile(
+    r"Error compiling script|bad lua script|command eval not support"
+)
+
 # Matches the errors for an invalid database number or an unsupported protocol version. aiodlock
 # treats them as a failed login, although redis-py does not raise `AuthenticationError` for them.
 _LOGIN_ERROR_PATTERN: Final = re.compile(
@@ -465,6 +471,11 @@ def is_key_denied(error: BaseException) -> bool:
     return _KEY_DENIED_PATTERN.search(str(error)) is not None
 
 
+def is_script_refused(error: BaseException) -> bool:
+    """Return whether `error` says that the server or a proxy does not accept a script's text."""
+    return _SCRIPT_REFUSED_PATTERN.search(str(error)) is not None
+
+
 def translate_error(error: BaseException, name: str, key: str = "") -> LockError | TransientError:
     """Return the aiodlock exception for an error reply or a connection failure.
 
@@ -478,6 +489,12 @@ def translate_error(error: BaseException, name: str, key: str = "") -> LockError
             f"{invalid_counter[1]!r} does not hold an integer below 9 * 10**15. This affects all "
             "locks in the same hash slot. To reset the counter, delete that key. New tokens will "
             "then be based on the server's clock.",
+            name=name,
+        )
+    if is_script_refused(error):
+        return NotAllowedError(
+            f"Redis refused a Lua script that lock {name!r} needs: {message}. If a proxy checks "
+            "scripts, turn off that check (on Alibaba Cloud, set script_check_enable to 0).",
             name=name,
         )
     if key and is_key_denied(error):

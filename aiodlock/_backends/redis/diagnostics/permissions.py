@@ -13,7 +13,13 @@ from redis.exceptions import MovedError, RedisError, ResponseError
 
 from ...._core import tokens
 from ...._core.errors import NotAllowedError
-from ..connection.protocol import LuaScript, compute_sha1, is_key_denied, translate_error
+from ..connection.protocol import (
+    LuaScript,
+    compute_sha1,
+    is_key_denied,
+    is_script_refused,
+    translate_error,
+)
 from ..keys import LockKeys, build_keys
 from .facts import format_server_error
 
@@ -101,15 +107,18 @@ async def _pick_probe_keys(probe: ProbeConnection) -> tuple[LockKeys, bool]:
     return keys[0], False
 
 
+def _is_denied(error: Exception) -> bool:
+    """Return whether `error` is caused by a missing permission."""
+    return isinstance(translate_error(error, ""), NotAllowedError) and not is_script_refused(error)
+
+
 def _find_denied_rules(
     commands: list[tuple[str, ...]], replies: list[Any], prefix: str
 ) -> dict[str, str]:
     """Return a dict that maps each missing ACL rule to the server's error message."""
     denied = {}
     for command, reply in zip(commands, replies, strict=True):
-        if not isinstance(reply, Exception):
-            continue
-        if not isinstance(translate_error(reply, ""), NotAllowedError):
+        if not isinstance(reply, Exception) or not _is_denied(reply):
             continue
         message = str(reply)
         # A script also fails if a command inside it is denied. Skip such errors, because each of
@@ -133,9 +142,7 @@ def _record_failed_commands(
     """
     failed: dict[str, list[str]] = {}
     for command, reply in zip(commands, replies, strict=True):
-        if isinstance(reply, Exception) and not isinstance(
-            translate_error(reply, ""), NotAllowedError
-        ):
+        if isinstance(reply, Exception) and not _is_denied(reply):
             failed.setdefault(format_server_error(reply), []).append(command[0])
     for message, command_names in failed.items():
         probe.facts.failed[", ".join(command_names)] = message

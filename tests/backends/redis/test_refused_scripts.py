@@ -1,0 +1,84 @@
+"""If a server or proxy refuses the scripts, the first acquisition fails and quotes the server."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from aiodlock import NotAllowedError, sync
+from tests.conftest import MakeClient
+from tests.support.proxy import ChaosProxy
+from tests.support.redis.script_check import KEYS_ERROR, check_script, refuse_script, replace_script
+from tests.support.servers.quorum import QuorumNodes
+from tests.support.timing import approx_s
+
+
+async def test_proxy_that_checks_scripts_fails_the_first_acquisition_at_once(
+    proxy: ChaosProxy, make_client: MakeClient
+) -> None:
+    proxy.rewrite_request = check_script
+    loop = asyncio.get_running_loop()
+    started_at = loop.time()
+    with pytest.raises(NotAllowedError, match=f"{KEYS_ERROR}.*script_check_enable"):
+        await make_client(proxy.url).lock("a").acquire(wait_timeout=30)
+    assert loop.time() - started_at == approx_s(0)
+    assert (proxy.requests["EVAL"], proxy.requests["EVALSHA"]) == (1, 0)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        (
+            "bad lua script for redis cluster, first parameter of redis.call/redis.pcall must be "
+            "a single literal string"
+        ),
+        "command eval not support for normal user",
+    ],
+)
+async def test_other_refusals_are_quoted(
+    proxy: ChaosProxy, make_client: MakeClient, error: str
+) -> None:
+    proxy.rewrite_request = lambda request: refuse_script(request, error)
+    with pytest.raises(NotAllowedError, match=error):
+        await make_client(proxy.url).lock("a").acquire(wait_timeout=30)
+
+
+@pytest.mark.realtime
+async def test_script_that_does_not_compile_is_not_retried(
+    proxy: ChaosProxy, make_client: MakeClient
+) -> None:
+    """The permission check passes, and the server then refuses the script for shared locks."""
+    locks = make_client(proxy.url, request_timeout=30)
+    async with locks.lock("a"):
+        pass
+    proxy.rewrite_request = lambda request: replace_script(request, "not Lua")
+    with pytest.raises(NotAllowedError, match="Error compiling script"):
+        await locks.reader("b").acquire(wait_timeout=30)
+
+
+@pytest.mark.virtual
+async def test_quorum_fails_at_once_only_if_a_majority_refuses(nodes: QuorumNodes) -> None:
+    for proxy in nodes.proxies[:2]:
+        proxy.rewrite_request = check_script
+    async with nodes.open_client() as locks, locks.lock("a"):
+        pass
+
+    nodes.proxies[2].rewrite_request = check_script
+    loop = asyncio.get_running_loop()
+    async with nodes.open_client() as locks:
+        started_at = loop.time()
+        with pytest.raises(NotAllowedError, match=KEYS_ERROR):
+            await locks.lock("a").acquire(wait_timeout=30)
+        assert loop.time() - started_at == approx_s(0)
+
+
+@pytest.mark.realtime
+async def test_blocking_client_quotes_the_refusal(proxy: ChaosProxy) -> None:
+    def acquire() -> None:
+        with sync.LockClient.from_url(proxy.url, request_timeout=30) as locks:
+            locks.lock("a").acquire(wait_timeout=30)
+
+    proxy.rewrite_request = check_script
+    with pytest.raises(NotAllowedError, match=KEYS_ERROR):
+        await asyncio.to_thread(acquire)
