@@ -577,7 +577,7 @@ async def test_refused_script_is_not_mistaken_for_a_missing_permission(proxy: Ch
     proxy.rewrite_request = check_script
     result = await run_doctor(proxy.url)
     assert "missing-permissions" not in result.bad
-    assert "EVAL: bad lua script" in result.output
+    assert re.search("EVAL: .*bad lua script", result.output)
 
 
 async def test_unresponsive_server_is_reported_as_unreachable(proxy: ChaosProxy) -> None:

@@ -14,13 +14,15 @@
 local probe_key = KEYS[1]
 local channel = ARGV[1]
 
+-- include constants
+
 redis.call('TIME')
 redis.call('EXISTS', probe_key)
 redis.call('GET', probe_key)
 redis.call('SET', probe_key, '', 'XX', 'GET')
 redis.call('PTTL', probe_key)
-redis.call('EXPIRE', probe_key, 1)
-redis.call('PEXPIRE', probe_key, 1)
+redis.call('EXPIRE', probe_key, QUEUE_TTL_MS / 1000)
+redis.call('PEXPIRE', probe_key, QUEUE_TTL_MS)
 redis.call('DEL', probe_key)
 redis.call('ZADD', probe_key, 'XX', 0, '')
 redis.call('ZREM', probe_key, '')
