@@ -24,8 +24,9 @@ from ._core.events import (
     Observer,
     Outcome,
 )
+from ._core.inspection import Holder, LockInfo, Vote
 from ._core.lease import Lease
-from ._core.lock import AcquireContextManager, Holder, Lock, LockInfo, Vote
+from ._core.lock import AcquireContextManager, Lock
 from ._core.options import UNSET, Backoff, LockOptions, Unset
 from ._core.state import LeaseState
 from ._core.tokens import Access

@@ -14,7 +14,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 from .._core import clock
-from .._core.backend import RetryErrors, TransientError
+from .._core.backend import RetryErrors
+from .._core.errors import TransientError
 
 _T = TypeVar("_T")
 

@@ -6,7 +6,7 @@ import fnmatch
 import re
 from collections.abc import Iterable, Mapping
 
-from .._core.backend import NameListing
+from .._core.records import NameListing
 
 
 def get_literal_prefix(pattern: str) -> str:

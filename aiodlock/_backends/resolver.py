@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple, TypeVar
 
-from .._core.backend import TransientError
+from .._core.errors import TransientError
 from .urls import Endpoint
 
 _T = TypeVar("_T")

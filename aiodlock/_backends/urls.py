@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from .._core import clock
-from .._core.backend import TransientError
 from .._core.credentials import Credentials
+from .._core.errors import TransientError
 from .connecting import TlsContext
 
 if TYPE_CHECKING:

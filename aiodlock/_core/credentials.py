@@ -8,7 +8,7 @@ import inspect
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeAlias
 
-from .backend import TransientError
+from .errors import TransientError
 
 Password: TypeAlias = str | Callable[[], str | tuple[str, str] | Awaitable[str | tuple[str, str]]]
 """A password, or a function that returns a password or a `(user, password)` tuple."""

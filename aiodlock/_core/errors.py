@@ -145,6 +145,43 @@ class UnsupportedFeatureError(ValueError, RuntimeError):
     """
 
 
+class TransientError(Exception):
+    """A request failed, but a retry may succeed. `__cause__` is the underlying error, if any."""
+
+    def to_public_error(self, message: str, *, name: str) -> ServerUnreachable:
+        """Return the public exception to raise after the last retry has failed."""
+        error = ServerUnreachable(f"{message}: {self}", name=name)
+        error.__cause__ = self.original_error
+        return error
+
+    @property
+    def original_error(self) -> BaseException:
+        """The underlying error, or this error if there is none."""
+        return self.__cause__ or self
+
+
+class NoMajorityError(TransientError):
+    """Too few Redlock nodes responded or agreed. See `QuorumError` for the attributes."""
+
+    def __init__(
+        self, outcome: Literal["unreachable", "undecided"], nodes: Mapping[str, str]
+    ) -> None:
+        details = "; ".join(f"{node}: {response}" for node, response in nodes.items())
+        summary = (
+            "too few Redlock nodes responded"
+            if outcome == "unreachable"
+            else "the quorum is undecided"
+        )
+        super().__init__(f"{summary} ({details})")
+        self.outcome = outcome
+        self.nodes = nodes
+
+    def to_public_error(self, message: str, *, name: str) -> QuorumError:
+        error = QuorumError(f"{message}: {self}", name=name, outcome=self.outcome, nodes=self.nodes)
+        error.__cause__ = self.original_error
+        return error
+
+
 class CachedResultFound(Exception):
     """Raised internally when `once()` finds a cached result instead of acquiring the lock."""
 

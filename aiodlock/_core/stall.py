@@ -43,9 +43,9 @@ from types import FrameType
 from typing import Final
 
 from . import background_loop, clock, tokens
-from .backend import Backend, BackendFactory, NotOwned, TransientError
+from .backend import Backend, BackendFactory, NotOwned
 from .controller import LeaseController
-from .errors import LockError, LostReason
+from .errors import LockError, LostReason, TransientError
 from .state import ExtendRequest, LeaseStateMachine
 from .tasks import CLEANUP_TIMEOUT_S, cancel_and_wait
 

@@ -17,7 +17,7 @@ from typing import Final
 from .._core import clock, tokens
 from .._core.backend import Refused
 from .._core.errors import LockError, NotAllowedError
-from .._core.lock import Lock
+from .._core.lock import Lock, get_inspector
 from .._core.options import Backoff
 from .._core.policy import LockPolicy
 from .._core.tasks import can_await_during_exit, wait_shielded
@@ -116,7 +116,7 @@ class CooldownShortener:
             The number of seconds to wait before calling this method again. Infinity if there is
             nothing left to do, because the cooldown is over or will end on time by itself.
         """
-        snapshot = await self._lock._inspect()  # noqa: SLF001 - inspect() hides the stored value
+        snapshot = await get_inspector(self._lock).fetch_snapshot()
         holder, now = next(iter(snapshot.holders), None), clock.now()
         if holder is None or not tokens.is_cooldown(holder.value):
             self._cooldown_value = None
@@ -142,7 +142,7 @@ class CooldownShortener:
         self._cooldown_value = None
         # Force-release the lock only if it still stores the value that marks this cooldown. If a
         # new run has started meanwhile, the value is different, so that run is not interrupted.
-        if await self._lock._break_lease(holder.value):  # noqa: SLF001
+        if await get_inspector(self._lock).break_lease(holder.value):
             _log.warning(
                 "Job %r now runs every %g s, but its previous run used a longer interval. This "
                 "instance ended that interval %.0f s early so that the next run can start. "

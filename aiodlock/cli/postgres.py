@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 from aiodlock import NotAllowedError
 from aiodlock._backends import get_server_address
 from aiodlock._backends.postgres import LOCK_TABLES, build_other_roles_sql, build_setup_sql
-from aiodlock._core.backend import TransientError
+from aiodlock._core.errors import TransientError
 from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.options import get_urls
 

@@ -20,8 +20,9 @@ from typing import Any, Final, NoReturn
 from aiodlock import LockClient, LostReason
 from aiodlock._core import clock
 from aiodlock._core.acquire import AcquireLoop, QueuedAcquireLoop
-from aiodlock._core.backend import Backend, BackendFactory, TransientError
+from aiodlock._core.backend import Backend, BackendFactory
 from aiodlock._core.controller import LeaseController
+from aiodlock._core.errors import TransientError
 from aiodlock._core.runtime import ClientRuntime
 from aiodlock._core.tasks import wait_shielded
 from aiodlock._core.validation import validate_name, validate_seconds

@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from aiodlock import Lock, LockClient
+from aiodlock import LockClient
 from aiodlock.cli.options import get_backend
 from tests.support.cli_runner import CliRunner
+from tests.support.internals import LockInspector, get_inspector
 
 BACKENDS = ["server", pytest.param("postgres", marks=pytest.mark.deep)]
 
@@ -74,7 +75,7 @@ async def test_repeated_discard_keeps_a_newer_result(
     old_result = (await get_backend(locks).inspect(name, timeout=30)).result
     assert old_result is not None
     for _ in range(2):
-        await locks.lock(name)._discard_result(old_result)
+        await get_inspector(locks.lock(name)).discard_result(old_result)
         assert await quote() == 2
 
 
@@ -110,7 +111,7 @@ async def test_break_discards_the_result_of_a_call_that_finishes_just_before_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     has_started, may_finish = asyncio.Event(), asyncio.Event()
-    loop, break_lease = asyncio.get_running_loop(), Lock._break_lease
+    loop, break_lease = asyncio.get_running_loop(), LockInspector.break_lease
 
     @locks.once(name, keep=86_400)
     async def get_quote() -> str:
@@ -129,7 +130,7 @@ async def test_break_discards_the_result_of_a_call_that_finishes_just_before_it(
 
     call = asyncio.create_task(get_quote())
     await has_started.wait()
-    monkeypatch.setattr(Lock, "_break_lease", finish_call_and_break_lease)
+    monkeypatch.setattr(LockInspector, "break_lease", finish_call_and_break_lease)
     if uses_cli:
         broken = await CliRunner(capsys, monkeypatch, url)("break", name, "--yes", "--json")
         assert (broken.code, broken.json["discarded_result"]) == (0, True)

@@ -23,19 +23,16 @@ from ..._core.acquire import LAST_ATTEMPT_TIMEOUT_S
 from ..._core.backend import (
     AcquireLimits,
     Acquisition,
-    Diagnosis,
     Granted,
     LeaseRef,
-    LockSnapshot,
-    NameListing,
     NotOwned,
     Refused,
     ReleaseResult,
     SupportsQueue,
-    TransientError,
     Waiter,
 )
-from ..._core.errors import LockError
+from ..._core.errors import LockError, TransientError
+from ..._core.records import Diagnosis, LockSnapshot, NameListing
 from ..inflight import InflightRequests, retry_request, wait_for_reply
 from ..listing import build_name_listing, get_literal_prefix
 from . import diagnostics, inspection

@@ -9,8 +9,7 @@ import asyncio
 import contextlib
 from typing import Final
 
-from ..._core.backend import TransientError
-from ..._core.errors import LockError
+from ..._core.errors import LockError, TransientError
 from ..._core.tasks import create_shared_task
 from .connection import EtcdGateway, Json
 

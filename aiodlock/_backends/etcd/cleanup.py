@@ -17,8 +17,7 @@ from collections.abc import Awaitable, Callable, Hashable
 from typing import Final
 
 from ..._core import clock
-from ..._core.backend import TransientError
-from ..._core.errors import LockError
+from ..._core.errors import LockError, TransientError
 from ..._core.tasks import cancel_and_wait, create_shared_task
 
 _MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S = 0.05, 2.0

@@ -23,7 +23,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from ..._core import clock, tokens
-from ..._core.backend import Granted, NotOwned, ReleaseResult, TransientError
+from ..._core.backend import Granted, NotOwned, ReleaseResult
+from ..._core.errors import TransientError
 from ..inflight import wait_for_reply
 from .batching import DeleteBatcher
 from .connection import EtcdGateway, Json, get_revision

@@ -8,8 +8,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from ..._core.backend import TransientError
-from ..._core.errors import NotAllowedError
+from ..._core.errors import NotAllowedError, TransientError
 from ..resolver import ServerAddress, probe_servers
 from .connection import OUT_OF_RANGE, EtcdGateway, get_revision
 from .keys import build_prefix_range

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 from urllib.parse import unquote
 
-from ..._core.backend import HolderRecord, LockSnapshot, WaiterRecord
+from ..._core.records import HolderRecord, LockSnapshot, WaiterRecord
 from ..._core.tokens import parse_lock_value
 from .connection import EtcdGateway
 from .keys import (

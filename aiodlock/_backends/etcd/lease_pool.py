@@ -20,8 +20,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from ..._core import clock
-from ..._core.backend import TransientError
-from ..._core.errors import LockError
+from ..._core.errors import LockError, TransientError
 from .connection import NOT_FOUND, EtcdGateway
 
 _MAX_IDLE_LEASES: Final = 1000  # Idle leases beyond this limit are dropped and left to expire.

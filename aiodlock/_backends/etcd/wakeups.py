@@ -18,8 +18,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
-from ..._core.backend import TransientError
-from ..._core.errors import LockError
+from ..._core.errors import LockError, TransientError
 from ..._core.tasks import cancel_and_wait, create_shared_task
 from .connection import EtcdGateway, Json, get_revision, parse_response
 from .contender import EtcdContender

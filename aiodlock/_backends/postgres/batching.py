@@ -30,7 +30,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import asyncpg
 
 from ..._core import clock
-from ..._core.backend import TransientError
+from ..._core.errors import TransientError
 from ..._core.tasks import cancel_and_wait, create_shared_task
 from ..connecting import open_connection, resolve_connect_timeout
 from .commands import CallResult, ProcedureCall

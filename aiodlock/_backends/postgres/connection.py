@@ -15,9 +15,8 @@ from urllib.parse import unquote, urlencode
 
 import asyncpg
 
-from ..._core.backend import TransientError
 from ..._core.credentials import Credentials
-from ..._core.errors import NotAllowedError
+from ..._core.errors import NotAllowedError, TransientError
 from ..resolver import resolve_endpoint
 from ..urls import Endpoint
 from .connector import AsyncpgLoopProxy, connect_to_any

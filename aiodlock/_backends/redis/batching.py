@@ -9,8 +9,8 @@ from typing import Any, Final
 from redis.exceptions import ClusterCrossSlotError, ResponseError
 
 from ..._core import clock
-from ..._core.backend import LeaseRef, TransientError
-from ..._core.errors import LockError
+from ..._core.backend import LeaseRef
+from ..._core.errors import LockError, TransientError
 from .commands import AcquisitionState, SharedExtendCall
 from .connection.executor import ScriptExecutor
 from .connection.protocol import LuaScript, ScriptCall, pack_args

@@ -30,9 +30,8 @@ from ..._core.backend import (
     OnceResult,
     Refused,
     ReleaseResult,
-    TransientError,
 )
-from ..._core.errors import LockError, NotAllowedError
+from ..._core.errors import LockError, NotAllowedError, TransientError
 from .backend import RedisBackend
 from .batching import EXTEND
 from .commands import (

@@ -15,15 +15,8 @@ from redis.asyncio import Redis, RedisCluster
 from redis.exceptions import ResponseError
 
 from ..._core import tokens
-from ..._core.backend import (
-    HolderRecord,
-    LockSnapshot,
-    NameListing,
-    NoMajorityError,
-    ResultRecord,
-    TransientError,
-    WaiterRecord,
-)
+from ..._core.errors import NoMajorityError, TransientError
+from ..._core.records import HolderRecord, LockSnapshot, NameListing, ResultRecord, WaiterRecord
 from ..listing import build_name_listing, filter_names, get_literal_prefix
 from .connection.protocol import (
     LuaScript,

@@ -24,19 +24,16 @@ from ..._core import clock
 from ..._core.backend import (
     AcquireLimits,
     Acquisition,
-    Diagnosis,
     Granted,
     LeaseRef,
-    LockSnapshot,
-    NameListing,
     NotOwned,
     Refused,
     ReleaseResult,
     SupportsQueue,
-    TransientError,
     Waiter,
 )
-from ..._core.errors import LockError, NotAllowedError
+from ..._core.errors import LockError, NotAllowedError, TransientError
+from ..._core.records import Diagnosis, LockSnapshot, NameListing
 from ..connecting import TlsContext
 from ..inflight import InflightRequests, retry_request, wait_for_reply
 from ..listing import build_name_listing, get_literal_prefix

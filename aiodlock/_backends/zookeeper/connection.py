@@ -23,7 +23,7 @@ from collections import deque
 from typing import Final
 
 from ..._core import clock
-from ..._core.backend import TransientError
+from ..._core.errors import TransientError
 from ..._core.tasks import cancel_and_wait, create_shared_task
 from ..connecting import DEFAULT_CONNECT_TIMEOUT_S, ReplyTimeout, TlsContext, run_connect
 from ..resolver import AddressRotation, ServerAddress

@@ -23,7 +23,8 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from ..._core import clock, tokens
-from ..._core.backend import Granted, NotOwned, Refused, ReleaseResult, TransientError
+from ..._core.backend import Granted, NotOwned, Refused, ReleaseResult
+from ..._core.errors import TransientError
 from ..inflight import InflightRequests
 from . import protocol
 from .lock_queue import SEQUENCE_MARKER, LockQueue, LockZnode, parse_znode

@@ -6,7 +6,7 @@ import contextlib
 from functools import partial
 from typing import Final
 
-from ..._core.backend import TransientError
+from ..._core.errors import TransientError
 from ..resolver import ServerAddress, SingleAddressRotation, probe_servers
 from .connection import ZooKeeperSession
 from .protocol import ReplyReader, RequestDeniedError

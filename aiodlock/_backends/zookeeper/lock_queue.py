@@ -18,7 +18,7 @@ import time
 from typing import Any, Final, NamedTuple
 
 from ..._core import clock, tokens
-from ..._core.backend import HolderRecord, LockSnapshot, WaiterRecord
+from ..._core.records import HolderRecord, LockSnapshot, WaiterRecord
 from . import protocol
 from .connection import ZooKeeperSession
 from .protocol import ReplyReader, ZooKeeperConnection

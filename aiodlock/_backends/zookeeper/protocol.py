@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, cast
 
 from ..._core import clock
-from ..._core.backend import TransientError
+from ..._core.errors import TransientError
 
 # Opcodes and create modes.
 _DELETE, _EXISTS, _GET_DATA, _GET_CHILDREN, _SYNC, _GET_EPHEMERALS = 2, 3, 4, 8, 9, 103

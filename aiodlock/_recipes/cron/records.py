@@ -19,15 +19,10 @@ import math
 from typing import Final, NamedTuple
 
 from ..._core import clock, tokens
-from ..._core.backend import (
-    Backend,
-    Granted,
-    LockSnapshot,
-    TransientError,
-    make_wrong_type_error,
-    translate_errors,
-)
+from ..._core.backend import Backend, Granted, make_wrong_type_error, translate_errors
+from ..._core.errors import TransientError
 from ..._core.policy import EXCLUSIVE_POLICY
+from ..._core.records import LockSnapshot
 
 _log = logging.getLogger("aiodlock")
 

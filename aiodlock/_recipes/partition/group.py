@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from ..._core import tokens
-from ..._core.backend import Acquisition, HolderRecord, LockSnapshot
-from ..._core.lock import Lock
+from ..._core.backend import Acquisition
+from ..._core.lock import Lock, get_inspector
 from ..._core.options import ResolvedOptions
+from ..._core.records import HolderRecord, LockSnapshot
 from ..._core.runtime import ClientRuntime
 from ..._core.validation import describe_value, validate_name, validate_stable_name
 from ..shared_lock import READ_POLICY, SharedLockPolicy
@@ -36,11 +37,12 @@ class PartitionGroup:
         self.change_signal = Lock(get_runtime, f"{name}:", options, READ_POLICY)
 
     async def inspect_members(self) -> LockSnapshot:
-        return await self.join_lock._inspect()  # noqa: SLF001 - inspect() omits owner tokens
+        return await get_inspector(self.join_lock).fetch_snapshot()
 
     async def fetch_change_announcers(self) -> set[str]:
         """Return the owner tokens of the members that are announcing a change to the item list."""
-        return {record.owner_token for record in (await self.change_signal._inspect()).holders}  # noqa: SLF001
+        snapshot = await get_inspector(self.change_signal).fetch_snapshot()
+        return {record.owner_token for record in snapshot.holders}
 
     def make_item_lock(self, name: str) -> Lock:
         """Return the lock for one item."""

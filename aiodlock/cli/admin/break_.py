@@ -8,7 +8,8 @@ import sys
 from dataclasses import replace
 from typing import Final
 
-from aiodlock._core.backend import GraceStatus, HolderRecord, ResultRecord
+from aiodlock._core.lock import get_inspector
+from aiodlock._core.records import GraceStatus, HolderRecord, ResultRecord
 from aiodlock.cli.admin.formatting import (
     LockReport,
     check_key_is_lock,
@@ -156,12 +157,12 @@ async def _break_leases(
     # also uses `failover_grace`, so pass the option on.
     failover_grace = None if grace is None else grace.failover_grace
     async with open_admin_client(args, failover_grace=failover_grace) as admin:
-        lock = admin.locks.lock(args.name)
+        inspector = get_inspector(admin.locks.lock(args.name))
         if result is not None:
-            await lock._discard_result(result)  # noqa: SLF001
+            await inspector.discard_result(result)
         broken = [lease for lease in leases if await _break_lease(admin, args.name, lease)]
         if args.fencing_token is None and result is None:
-            result = await lock._discard_result_cached_by(leases)  # noqa: SLF001
+            result = await inspector.discard_result_cached_by(leases)
         report = await admin.fetch_report(args.name)
     if args.json:
         _print_json_result(broken, report, discarded_result=result is not None)
@@ -203,4 +204,4 @@ async def _break_lease(admin: AdminClient, name: str, lease: HolderRecord) -> bo
         return await lock.break_lock(fencing_token=lease.fencing_token)
     # A lock that was acquired by another library has no fencing token, so identify the lease by the
     # value that is stored in its key.
-    return await lock._break_lease(lease.value)  # noqa: SLF001
+    return await get_inspector(lock).break_lease(lease.value)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypedDict
 
 from aiodlock._core import tokens
-from aiodlock._core.backend import GraceStatus, HolderRecord, LockSnapshot
+from aiodlock._core.records import GraceStatus, HolderRecord, LockSnapshot
 from aiodlock._core.tokens import Access, is_ticket
 from aiodlock._core.validation import validate_name
 from aiodlock._recipes.partition.group import compute_quota, is_member, list_members_by_age

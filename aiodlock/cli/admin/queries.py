@@ -13,7 +13,8 @@ from typing import Final
 from aiodlock import LockClient, LockError, NotAllowedError, QuorumError, WrongLockTypeError
 from aiodlock._backends import get_server_address
 from aiodlock._client import get_factory
-from aiodlock._core.backend import GraceStatus, NoMajorityError, TransientError
+from aiodlock._core.errors import NoMajorityError, TransientError
+from aiodlock._core.records import GraceStatus
 from aiodlock.cli.admin.formatting import (
     LockReport,
     PartitionAssignment,

@@ -13,8 +13,9 @@ from aiodlock import LockClient, LockError, NotAllowedError
 from aiodlock._backends import create_diagnostics_factory, get_server_address
 from aiodlock._client import get_factory
 from aiodlock._core import clock
-from aiodlock._core.backend import Diagnosis, DiagnosticResult, TransientError
 from aiodlock._core.clock import MIN_TTL_S
+from aiodlock._core.errors import TransientError
+from aiodlock._core.records import Diagnosis, DiagnosticResult
 from aiodlock._core.validation import validate_prefix
 from aiodlock.cli import options
 from aiodlock.cli.errors import CommandError, ExitCode

@@ -10,7 +10,7 @@ from redis.asyncio import Connection, RedisCluster
 from redis.asyncio.cluster import ClusterNode
 from redis.exceptions import AskError, AuthenticationError, MovedError, RedisClusterException
 
-from ...._core.backend import TransientError
+from ...._core.errors import TransientError
 from ...._core.tasks import cancel_and_wait, create_shared_task
 from ..compat import list_idle_connections
 from .multiplexer import Multiplexer

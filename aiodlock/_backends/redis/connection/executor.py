@@ -22,8 +22,8 @@ from redis.exceptions import (
 )
 
 from ...._core import clock
-from ...._core.backend import RetryErrors, TransientError
-from ...._core.errors import LockError
+from ...._core.backend import RetryErrors
+from ...._core.errors import LockError, TransientError
 from ...._core.tasks import BackgroundTasks
 from .multiplexer import Multiplexer
 from .protocol import (

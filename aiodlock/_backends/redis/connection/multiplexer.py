@@ -23,7 +23,7 @@ import hiredis
 from redis.asyncio import connection as redis_connection
 from redis.exceptions import AuthenticationError, NoScriptError, ReadOnlyError
 
-from ...._core.backend import TransientError
+from ...._core.errors import TransientError
 from ...._core.tasks import cancel_and_wait
 from .protocol import BorrowedConnection, LuaScript, ScriptCall, is_error_reply
 from .transport import StreamTransport, get_raw_transport

@@ -29,8 +29,8 @@ from redis.exceptions import (
 )
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from ...._core.backend import TransientError, make_wrong_type_error
-from ...._core.errors import LockError, NotAllowedError, WrongLockTypeError
+from ...._core.backend import make_wrong_type_error
+from ...._core.errors import LockError, NotAllowedError, TransientError, WrongLockTypeError
 from ...._core.tasks import get_running_loop_or_none
 from ...connecting import get_file_versions
 from ...urls import add_tls_hint

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, NoReturn
 
 from ...._core import clock
-from ...._core.backend import TransientError
+from ...._core.errors import TransientError
 from ...._core.tasks import cancel_and_wait, create_shared_task
 from ...connecting import open_connection
 from .protocol import (

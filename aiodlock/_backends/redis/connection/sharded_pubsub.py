@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn
 from redis.exceptions import AskError, ClusterDownError, TryAgainError
 
 from ...._core import clock
-from ...._core.backend import TransientError
+from ...._core.errors import TransientError
 from ...._core.tasks import cancel_and_wait, get_running_loop_or_none
 from .protocol import (
     CLIENT_ERRORS,

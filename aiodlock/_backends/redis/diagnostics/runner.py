@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import aclosing
 from typing import Any
 
-from ...._core.backend import Diagnosis
+from ...._core.records import Diagnosis
 from ...connecting import resolve_connect_timeout
 from ...diagnostics import DiagnosticsConfig
 from ...urls import Endpoint

@@ -34,19 +34,21 @@ from ...._core.backend import (
     NOT_A_LOCK,
     AcquireLimits,
     Acquisition,
-    Diagnosis,
     Granted,
     LeaseRef,
-    LockSnapshot,
-    NameListing,
-    NoMajorityError,
     NotOwned,
     Refused,
     ReleaseResult,
     SupportsDowngrade,
-    TransientError,
 )
-from ...._core.errors import LockError, NotAllowedError, WrongLockTypeError
+from ...._core.errors import (
+    LockError,
+    NoMajorityError,
+    NotAllowedError,
+    TransientError,
+    WrongLockTypeError,
+)
+from ...._core.records import Diagnosis, LockSnapshot, NameListing
 from ...._core.tasks import BackgroundTasks
 from ...inflight import retry_request
 from ..commands import (

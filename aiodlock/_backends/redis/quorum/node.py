@@ -10,8 +10,7 @@ from typing import Any, Final, TypeAlias
 from redis.exceptions import ResponseError
 
 from ...._core import clock
-from ...._core.backend import TransientError
-from ...._core.errors import LockError, NotAllowedError, WrongLockTypeError
+from ...._core.errors import LockError, NotAllowedError, TransientError, WrongLockTypeError
 from ...._core.tasks import BackgroundTasks
 from ..commands import noop
 from ..connection.executor import ScriptExecutor

@@ -1,0 +1,226 @@
+"""Inspecting and breaking a lock, and the data classes that `Lock.inspect` returns."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+from . import tokens
+from .backend import NOT_A_LOCK, SupportsResultCache, make_wrong_type_error, translate_errors
+from .records import HolderRecord, LockSnapshot, ResultRecord
+from .runtime import ClientRuntime
+
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True, slots=True)
+class Vote:
+    """The state of a lock on one Redlock node.
+
+    Args:
+        node: The node's address.
+        holder: The holder on this node. None if the lock is free on this node, or if the node could
+            not be queried.
+        ttl_left: Seconds until the lock expires on this node. None if there is no holder, or if the
+            lock has no TTL.
+        error: The error message if the node could not be queried, otherwise None.
+    """
+
+    node: str
+    holder: str | None
+    ttl_left: float | None
+    error: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class Holder:
+    """One holder of a lock.
+
+    Args:
+        holder: `<label>:<client id>`, or the stored value if another library holds the lock.
+        ttl_left: Seconds until the lease expires. None if another library created the lock without
+            a TTL.
+        fencing_token: The lease's fencing token. None for Redlock with `fencing=False`, or if
+            another library holds the lock.
+        access: "reading" for a read lock, "writing" for a write lock, "permit" for a semaphore, or
+            None for an ordinary exclusive lock.
+    """
+
+    holder: str
+    ttl_left: float | None
+    fencing_token: int | None
+    access: tokens.Access | None
+
+
+@dataclass(frozen=True, slots=True)
+class LockInfo:
+    """The state of a lock at the time of `inspect()`.
+
+    With Redlock, this is the state that a majority of the nodes agree on.
+
+    Args:
+        held: Whether the lock has a holder.
+        holder: The holder's `<label>:<client id>`, or the stored value if another library holds the
+            lock. If there are several holders, this is the first one in `holders`. None if the lock
+            is free.
+        ttl_left: Seconds until the first holder's lease expires. None if there is no TTL.
+        fencing_token: The first holder's fencing token, if there is one.
+        waiters: The number of waiters in the server's queue.
+        votes: The state of the lock on each Redlock node. Empty for other backends.
+        holders: Up to 200 holders, ordered by expiry time. An exclusive lock has at most one
+            holder.
+        result_ttl_left: Seconds until the cached result of `LockClient.once` with this name
+            expires, or None if no result is cached.
+    """
+
+    held: bool
+    holder: str | None
+    ttl_left: float | None
+    fencing_token: int | None
+    waiters: int
+    votes: tuple[Vote, ...] = ()
+    holders: tuple[Holder, ...] = ()
+    result_ttl_left: float | None = None
+
+
+class LockInspector:
+    """The administrative operations on one lock. They raise the same errors as `Lock.inspect`."""
+
+    def __init__(
+        self,
+        get_runtime: Callable[[], ClientRuntime],
+        name: str,
+        *,
+        is_shared: bool,
+        timeout: float,
+    ) -> None:
+        self._get_or_create_runtime = get_runtime
+        self._name = name
+        self._is_shared = is_shared
+        self._timeout = timeout
+
+    async def inspect(self) -> LockInfo:
+        """Implement `Lock.inspect`."""
+        return _make_lock_info(await self.fetch_snapshot())
+
+    async def break_lock(self, fencing_token: int | None) -> bool:
+        """Implement `Lock.break_lock`."""
+        snapshot = await self.fetch_snapshot()
+        result = snapshot.result if fencing_token is None else None
+        if result is not None:
+            await self.discard_result(result)
+        broken = [
+            await self.break_lease(record.value)
+            for record in snapshot.holders
+            if fencing_token in (None, record.fencing_token)
+        ]
+        if fencing_token is None and result is None:
+            result = await self.discard_result_cached_by(snapshot.holders)
+        return any(broken) or result is not None
+
+    async def break_lease(self, current_value: str) -> bool:
+        """Remove the lease or cooldown that has this value. Return whether it still existed."""
+        parsed = tokens.parse_lock_value(current_value)
+        # Identify a lease by its owner token, but a cooldown by the lock's whole value. All of a
+        # client's cooldowns have the same owner token. If cooldowns were matched by that token, a
+        # delayed request could end a later cooldown by mistake.
+        token = (
+            parsed.owner_token
+            if parsed and not tokens.is_cooldown(current_value)
+            else current_value
+        )
+        request = self._get_or_create_runtime().backend.force_release(
+            self._name,
+            token,
+            is_shared=self._is_shared,
+            timeout=self._timeout,
+        )
+        released = await self._translate_errors(request)
+        # If the first attempt removed the lease but its response was lost, the retry finds nothing
+        # to remove. The lease existed when the caller read `current_value` just before this call,
+        # so if the request was retried, assume that the first attempt removed it.
+        return released.removed or released.was_retried
+
+    async def discard_result(self, result: ResultRecord) -> None:
+        """Delete a result that `LockClient.once` cached, unless a newer one has replaced it."""
+        backend, timeout = self._get_or_create_runtime().backend, self._timeout
+        assert isinstance(backend, SupportsResultCache)
+        await self._translate_errors(
+            backend.discard_result(self._name, result.fencing_token, timeout=timeout)
+        )
+
+    async def discard_result_cached_by(
+        self, holders: Sequence[HolderRecord]
+    ) -> ResultRecord | None:
+        """Delete and return the result that one of `holders` cached with `LockClient.once`, if any.
+
+        `break_lock` first inspects the lock and then removes its holders. A holder can cache a
+        result between those two steps. To delete such a result, `break_lock` calls this method
+        after removing the holders.
+        """
+        backend, timeout = self._get_or_create_runtime().backend, self._timeout
+        fencing_tokens = {record.fencing_token for record in holders if record.access is None}
+        if not fencing_tokens or not isinstance(backend, SupportsResultCache):
+            return None
+        result = (await self._translate_errors(backend.inspect(self._name, timeout=timeout))).result
+        if result is None or result.fencing_token not in fencing_tokens:
+            return None
+        await self.discard_result(result)
+        return result
+
+    async def fetch_snapshot(self) -> LockSnapshot:
+        """Return the state of the lock, including the owner tokens that `inspect` omits."""
+        return await self._translate_errors(self._fetch_validated_snapshot())
+
+    async def _fetch_validated_snapshot(self) -> LockSnapshot:
+        is_shared, timeout = self._is_shared, self._timeout
+        snapshot = await self._get_or_create_runtime().backend.inspect(self._name, timeout=timeout)
+        if snapshot.foreign_type or any(
+            (record.access is not None) != is_shared for record in snapshot.holders
+        ):
+            raise make_wrong_type_error(self._name)
+        if snapshot.undecided and not is_shared:
+            raise snapshot.undecided
+        return snapshot
+
+    async def _translate_errors(self, call: Awaitable[_T]) -> _T:
+        with translate_errors(f"Request for lock {self._name!r} failed", name=self._name):
+            return await call
+
+
+def _make_lock_info(snapshot: LockSnapshot) -> LockInfo:
+    """Convert a snapshot to its public form, which omits the owner tokens."""
+    holder, ttl_left, fencing_token = _get_first_holder_fields(snapshot)
+    votes = tuple(
+        Vote(node, None, None, str(vote))
+        if isinstance(vote, Exception)
+        else Vote(node, *_get_first_holder_fields(vote)[:2], None)
+        for node, vote in snapshot.votes.items()
+    )
+    holders = tuple(
+        Holder(
+            tokens.describe_holder(record.value),
+            record.ttl_left,
+            record.fencing_token,
+            record.access,
+        )
+        for record in snapshot.holders
+    )
+    return LockInfo(
+        bool(holders),
+        holder,
+        ttl_left,
+        fencing_token,
+        snapshot.waiters,
+        votes,
+        holders,
+        result_ttl_left=None if snapshot.result is None else snapshot.result.ttl_left,
+    )
+
+
+def _get_first_holder_fields(snapshot: LockSnapshot) -> tuple[str | None, float | None, int | None]:
+    """Return the first holder's name, remaining TTL and fencing token."""
+    for record in snapshot.holders:
+        return tokens.describe_holder(record.value), record.ttl_left, record.fencing_token
+    return NOT_A_LOCK if snapshot.foreign_type else None, None, None
