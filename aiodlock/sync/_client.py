@@ -365,13 +365,11 @@ def _release_leases_at_exit() -> None:
             for controller in runtime.list_controllers():
                 owner = controller.owner or controller.acquiring_thread
                 if owner is get_current_owner() or background_loop.has_finished(owner):
-                    runtime.background.start(
-                        controller.release_on_exit(), "releasing", controller.name
-                    )
+                    controller.release_in_background()
         # Wait for the releases, and for any timed-out acquisitions to leave the server's queues.
         async with asyncio.timeout(_EXIT_TIMEOUT_S):
             for runtime in runtimes:
-                await runtime.background.wait_for_short_tasks()
+                await runtime.cleanup.flush()
 
     if runtimes:
         background_loop.Call(release).finish()

@@ -1163,7 +1163,7 @@ def short_timeout() -> float:
 
 async def finish_cleanup(locks: LockClient) -> None:
     """Wait for cleanup that a cancelled or timed-out call left running because it was slow."""
-    await locks._get_or_create_runtime().background.wait_for_short_tasks()
+    await locks._get_or_create_runtime().cleanup.flush()
 
 
 async def assert_key_outlives_deadline(harness: BackendHarness, lease: Lease) -> None:

@@ -135,7 +135,7 @@ async def test_failed_cleanup_is_logged_with_the_lock_name(
             await waiting
         await wait_until(lambda: records)
     assert records[0].message.startswith(
-        "Background task failed while cancelling the acquisition of 'y': "
+        "Failed to release lock 'y', which may stay held until it expires: "
     )
     assert get_extra_fields(records[0]) == {"lock_name": "y"}
 

@@ -294,9 +294,9 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             return await (retry_request(attempt, timeout) if retry else attempt(timeout))
         except (TransientError, LockError):
             if contender.needs_release:
-                # The caller retries a failed release only until the key is due to expire. However,
-                # etcd may keep the key for longer, for example after a leader election. Schedule a
-                # background task to continue the retries once the caller has stopped.
+                # Not every caller keeps retrying a failed release, and etcd may keep the key beyond
+                # its TTL, for example after a leader election. Schedule a background task to retry
+                # from the time when the key is due to expire.
                 expires_at = contender.lease.expires_at if contender.lease else clock.now()
                 self._cleanup.schedule(
                     contender, expires_at, partial(attempt, self._request_timeout)
