@@ -23,6 +23,7 @@ from aiodlock._core.acquire import AcquireLoop, QueuedAcquireLoop
 from aiodlock._core.backend import Backend, BackendFactory
 from aiodlock._core.controller import LeaseController
 from aiodlock._core.errors import TransientError
+from aiodlock._core.operations import extend_without_retry
 from aiodlock._core.runtime import ClientRuntime
 from aiodlock._core.tasks import wait_shielded
 from aiodlock._core.validation import validate_name, validate_seconds
@@ -150,7 +151,10 @@ async def server_unreachable(
     with _simulate_outage(runtime, "outage simulated by server_unreachable()"):
         lost = [controller for controller in controllers if controller.remaining <= seconds]
         for controller in controllers:
-            controller.simulate_outage(seconds)
+            controller._machine.shorten(seconds)
+            if controller.options.auto_extend:
+                controller.begin_extension(controller.options.ttl)
+                controller.mark_at_risk()
             # The lease now expires earlier, but the watchdog's timer is still set for the original
             # deadline. Add a timer for the new deadline.
             runtime.loop.call_later(
@@ -170,8 +174,8 @@ async def server_unreachable(
 async def _extend_leases(controllers: Sequence[LeaseController]) -> None:
     for controller in controllers:
         if controller.options.auto_extend and controller.should_keep_extending():
-            await controller.extend_without_retry(
-                controller.options.ttl, timeout=controller.options.request_timeout
+            await extend_without_retry(
+                controller, controller.options.ttl, timeout=controller.options.request_timeout
             )
 
 

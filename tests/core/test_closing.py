@@ -324,7 +324,7 @@ async def test_close_completes_when_the_server_is_unreachable(
     caplog: pytest.LogCaptureFixture,
     fault: str,
 ) -> None:
-    """The close raises nothing, leaks no task and logs one warning for the unreleased lease."""
+    """The close raises nothing, leaks no task and logs one warning for both unreleased locks."""
     request_timeout = 0.4
     locks = make_client(proxy.url, request_timeout=request_timeout)
     holder = HolderTask(locks.lock("n"))
@@ -342,8 +342,8 @@ async def test_close_completes_when_the_server_is_unreachable(
         await waiter
     await holder.wait_lost()
     assert list_library_tasks() == []
-    (message,) = [message for message in logged_warnings(caplog) if "'y'" in message]
-    assert "until it expires" in message
+    (message,) = [message for message in logged_warnings(caplog) if "release" in message]
+    assert "lock 'n' (and 1 more), which may stay held until it expires" in message
     assert not lease.is_held
     proxy.heal()
 

@@ -21,7 +21,7 @@ from tests.conftest import MakeClient
 from tests.mutation.mutant import script_sha, script_source
 from tests.support.cancellation import cancel_at_every_step
 from tests.support.holders import KEY, has_queue_length
-from tests.support.internals import HandOverTicket, get_controller
+from tests.support.internals import HandOverTicket, extend_without_retry, get_controller
 from tests.support.polling import wait_until
 from tests.support.processes.base import PythonProcess
 from tests.support.proxy import ChaosProxy
@@ -183,7 +183,7 @@ async def test_waiter_acquires_after_the_adopter_releases(
     lease = await locks.lock("n").acquire()
     controller = get_controller(lease)
     await lease.hand_over(within=1)
-    await controller.extend_without_retry(30, timeout=1)
+    await extend_without_retry(controller, 30, timeout=1)
     assert 995 < await redis.pttl(KEY) <= 1000
 
 

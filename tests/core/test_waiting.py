@@ -18,7 +18,7 @@ from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.compat import REQUIRES_REDIS_PY_8
 from tests.support.holders import get_subscriber, has_subscription, warm_up
-from tests.support.internals import RedisBackend, _acquire, _clock
+from tests.support.internals import OutageLogger, RedisBackend, _clock
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis import traffic
@@ -825,7 +825,7 @@ async def test_outage_is_logged_again_after_a_reply_and_a_minute(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A wait that was already reported is not reported again."""
-    outage_logger = _acquire.OutageLogger("localhost:1")
+    outage_logger = OutageLogger("localhost:1")
     for now, since, expected_count in [
         (1000.0, 996.0, 0),  # Too early.
         (1001.0, 996.0, 1),

@@ -31,7 +31,7 @@ from tests.conftest import MakeClient
 from tests.mutation.mutant import script_sha
 from tests.support.cancellation import cancel_at_every_step
 from tests.support.holders import ensure_subscribed, has_subscription
-from tests.support.internals import Acquisition, QueuedAcquireLoop, TransientError, _keys, _tokens
+from tests.support.internals import QueuedAcquireLoop, _tokens
 from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis import traffic
@@ -42,7 +42,6 @@ from tests.support.redis.script_driver import (
     CLIENT_3,
     GrantReply,
     SharedScriptDriver,
-    parse_client_id,
     queue_length_is,
 )
 from tests.support.timing import RESOLUTION_S, assert_elapsed, frequent_renewals
@@ -552,34 +551,6 @@ async def test_tombstone_rejects_a_delayed_read_lock_request(
     assert await leftover_keys(redis, ignore_tombstones=True) == []
     (tombstone,) = await redis.zrange(f"{KEY}:alive", 0, -1)
     assert str(tombstone).startswith("!")
-
-
-async def test_hand_off_to_a_departed_waiter_is_released(
-    shared_driver: SharedScriptDriver, make_client: MakeClient, proxy: ChaosProxy
-) -> None:
-    """The first release got no reply, so the client releases the shared lock again."""
-    locks = make_client(proxy.url)  # Without the proxy, the reply could beat the zero timeout.
-    await shared_driver.acquire_all(W1)
-    waiter = asyncio.create_task(locks.reader("x").acquire())
-    await wait_until(queue_length_is(shared_driver.redis, 1))
-    await wait_until(lambda: has_subscription(locks))
-    (token,) = (await shared_driver.state()).queue
-    holder, _, number = token.rpartition(":")
-    for suffix in ("r", "w"):
-        stray = f"{holder}:{int(number[:-1]) + 500}{suffix}"
-        gone = Acquisition("x", stray, is_shared=True, was_sent=True)
-        with pytest.raises(TransientError):
-            await locks._runtime.backend.release(gone, timeout=0.0)  # type: ignore[union-attr]
-        # This round trip ensures that the server has processed the release.
-        await locks.reader("x").inspect()
-        channel = _keys.build_channel("aiodlock:", parse_client_id(token))
-        await shared_driver.redis.zadd(
-            shared_driver.keys.lock, {stray: await shared_driver.now_ms() + 30_000}
-        )
-        await shared_driver.redis.publish(channel, stray)
-        await wait_until(lambda: _has_live_tokens(shared_driver, [W1]), RESOLUTION_S)
-    waiter.cancel()
-    await asyncio.wait([waiter])
 
 
 async def test_writer_timeout_reports_holder_and_admits_readers_behind_it(

@@ -11,7 +11,8 @@ import pytest
 from aiodlock import Lease, LeaseLostError, LockClient, LostReason, ServerUnreachable
 from tests.conftest import MakeClient
 from tests.mutation.mutant import script_sha
-from tests.support.internals import Acquisition, RedisBackend, TransientError, _clock, _keys
+from tests.support.holders import warm_up
+from tests.support.internals import RedisBackend, _keys
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.keys import leftover_keys
@@ -102,63 +103,22 @@ async def test_missing_message_is_detected_after_an_earlier_wake_up(harness: Scr
         await wait_until(lambda: harness.proxy.requests["PING"] == 1, timeout_s=0.01)
 
 
-@pytest.mark.parametrize("asked", [[], [77]])
+@pytest.mark.parametrize("kind", ["lock", "reader", "writer"])
 async def test_hand_off_to_an_abandoned_waiter_is_released(
-    harness: ScriptHarness, asked: list[int]
+    locks: LockClient, make_client: MakeClient, proxy: ChaosProxy, kind: str
 ) -> None:
-    """The next waiter acquires, and a tombstone blocks any acquire still in transit."""
-    async with queued_waiter(harness, ttl=30.0) as (waiting, token):
-        backend = get_backend(harness.locks)
-        abandoned = Acquisition("name", f"{token.rpartition(':')[0]}:999", was_sent=True)
-        backend._context.get_or_create_state(abandoned).pending_connection_ids.extend(asked)
-        with pytest.raises(TransientError):
-            await backend.release(abandoned, timeout=0.0)
-        await harness.locks.lock("name").inspect()  # Ordered after the release, which did arrive.
-        await harness.driver.redis.zrem(harness.driver.keys.alive, f"!{abandoned.token}")
-        await harness.driver.redis.set(harness.driver.keys.lock, f"{abandoned.token}/5", px=30_000)
-        await publish_wakeup(harness.driver, abandoned.token)
-        async with asyncio.timeout(0.01):  # Much less than the 30 s of the grant.
-            await waiting
-        entries = await harness.driver.redis.zrange(harness.driver.keys.alive, 0, -1)
-        assert (f"!{abandoned.token}" in entries) == bool(asked)
-
-
-async def test_hand_off_received_during_close_is_released(
-    harness: ScriptHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The release that the message triggers completes before the connection closes."""
-    backend, abandoned = get_backend(harness.locks), Acquisition("name", TOKEN_A, was_sent=True)
-    with pytest.raises(TransientError):
-        await backend.release(abandoned, timeout=0.0)
-    await harness.locks.lock("name").inspect()  # Ordered after the release, which did arrive.
-    await harness.driver.expect_granted(TOKEN_A)
-    harness.proxy.delay_replies(0.2, script_sha("release"))
-    end = backend._subscriber.aclose
-
-    async def wake_and_close() -> None:
-        backend._wake_waiter(TOKEN_A)
-        await end()
-
-    monkeypatch.setattr(backend._subscriber, "aclose", wake_and_close)
-    await harness.locks.aclose()
-    assert (await harness.driver.state()).holder is None
-    assert not [task for task in asyncio.all_tasks() if "retrying the release" in task.get_name()]
-
-
-async def test_message_does_not_release_a_lock_with_a_pending_cooldown(
-    harness: ScriptHarness,
-) -> None:
-    """A message must not turn a timed-out release with a cooldown into a plain release."""
-    backend = get_backend(harness.locks)
-    abandoned = Acquisition("name", TOKEN_A, was_sent=True)
-    with pytest.raises(TransientError):
-        await backend.release(abandoned, timeout=0.0, cooldown_until=_clock.now() + 30.0)
-    await harness.locks.lock("name").inspect()  # Ordered after the release, which was still sent.
-    await harness.driver.expect_granted(TOKEN_A)
-    backend._wake_waiter(TOKEN_A)
-    await asyncio.sleep(0)
-    await harness.locks.lock("name").inspect()  # Ordered after any release.
-    assert (await harness.driver.state()).holder == TOKEN_A
+    """The waiter fails to leave the queue, so the server reserves the lock for it for 6 s."""
+    await warm_up(client := make_client(proxy.url, request_timeout=0.2))
+    lock = locks.lock("n") if kind == "lock" else locks.writer("n")
+    async with lock:
+        waiting = asyncio.create_task(getattr(client, kind)("n").acquire())
+        await asyncio.sleep(0.1)
+        proxy.black_hole()
+        waiting.cancel()
+        await asyncio.wait([waiting])
+    assert await lock.try_acquire() is None
+    proxy.heal(deliver=False)
+    await (await lock.acquire(wait_timeout=1.3)).release()
 
 
 async def test_message_does_not_release_a_lock_after_failed_break_lock(

@@ -540,7 +540,7 @@ async def test_close_retries_the_release_of_an_abandoned_acquire(
     """The client never got a lease, and the server recovers just before the client closes."""
     async with open_proxied_client(server, request_timeout=0.3) as client:
         await acquire_without_reply(client)
-        await wait_until(lambda: "failed while cancelling the acquisition of 'a'" in caplog.text)
+        await wait_until(lambda: "Failed to release lock 'a'" in caplog.text)
         assert not await client.is_free()
         client.proxy.heal(deliver=False)
         await client.locks.aclose()

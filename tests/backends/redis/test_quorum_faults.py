@@ -472,6 +472,20 @@ async def test_grants_with_lost_replies_are_released_on_all_nodes(
 
 
 @pytest.mark.virtual
+async def test_waiter_is_not_blocked_by_its_own_attempts_after_a_majority_was_paused(
+    nodes: QuorumNodes, locks: LockClient
+) -> None:
+    """When the nodes resume, they grant the lock to an owner token that was already abandoned."""
+    for server in nodes.servers[:3]:
+        server.pause()
+    waiting = asyncio.create_task(locks.lock("paused").acquire(wait_timeout=15))
+    await asyncio.sleep(5)
+    for server in nodes.servers[:3]:
+        server.resume()
+    async with asyncio.timeout(3):
+        await (await waiting).release()
+
+
 async def test_acquire_abandoned_before_connecting_is_never_sent(nodes: QuorumNodes) -> None:
     """Every grant leaves a fencing counter, so an empty node proves that nothing was sent."""
     nodes.proxies[4].black_hole()

@@ -1,0 +1,198 @@
+"""The releases that no caller waits for: their retries, their limits, and closing a client."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import (
+    Lease,
+    LeaseLostError,
+    LockClient,
+    LostReason,
+    NotAllowedError,
+    ServerUnreachable,
+)
+from aiodlock.testing import LockServer
+from tests.conftest import MakeClient
+from tests.support.holders import warm_up
+from tests.support.internals import AcquireLimits, RedisBackend, TransientError, _cleanup
+from tests.support.redis.keys import is_clean
+from tests.support.redis.traffic import logged_warnings
+from tests.support.timing import approx_s
+
+MAX_IN_FLIGHT = 3
+
+
+class ReleaseSpy:
+    """Records a backend's releases, and makes them slow or makes them fail."""
+
+    def __init__(self, backend: Any) -> None:
+        self.names: list[str] = []
+        self.in_flight = self.max_in_flight = 0
+        self.delay_s = 0.0
+        self.errors: dict[str, Exception] = {}
+        self._release, backend.release = backend.release, self.release
+
+    async def release(self, acquisition: Any, **options: Any) -> Any:
+        self.names.append(acquisition.name)
+        self.in_flight += 1
+        self.max_in_flight = max(self.max_in_flight, self.in_flight)
+        try:
+            await asyncio.sleep(self.delay_s)
+            if error := self.errors.get(acquisition.name):
+                await asyncio.sleep(0.01)
+                raise error
+            return await self._release(acquisition, **options)
+        finally:
+            self.in_flight -= 1
+
+
+@pytest.fixture
+async def client(make_client: MakeClient, monkeypatch: pytest.MonkeyPatch) -> LockClient:
+    monkeypatch.setattr(RedisBackend, "acquire_limits", AcquireLimits(100, MAX_IN_FLIGHT))
+    await warm_up(client := make_client())
+    return client
+
+
+@pytest.fixture
+async def spy(client: LockClient) -> ReleaseSpy:
+    return ReleaseSpy(client._get_or_create_runtime().backend)
+
+
+async def acquire_many(client: LockClient, count: int, **options: Any) -> list[Lease]:
+    return await asyncio.gather(*(client.lock(str(n), **options).acquire() for n in range(count)))
+
+
+async def hold_until_lost(lease: Lease) -> None:
+    with contextlib.suppress(LeaseLostError):
+        async with lease:
+            await asyncio.Event().wait()
+
+
+async def test_failed_acquisition_is_released_after_a_pause_longer_than_its_ttl(
+    client: LockClient, server: LockServer
+) -> None:
+    """The server runs the acquire request when it resumes, which starts a full TTL."""
+    server.pause()
+    with pytest.raises(ServerUnreachable):
+        await client.lock("a").try_acquire()
+    await asyncio.sleep(60)
+    server.resume()
+    await asyncio.sleep(5)
+    assert not (await client.lock("a").inspect()).held
+
+
+async def test_failed_release_is_retried_once_per_second_however_often_it_is_called(
+    client: LockClient, spy: ReleaseSpy
+) -> None:
+    lease = await client.lock("a").acquire()
+    spy.errors["a"] = TransientError("request timed out")
+    for _ in range(3):
+        with pytest.raises(ServerUnreachable):
+            await lease.release()
+    spy.names.clear()
+    await asyncio.sleep(5.2)
+    assert len(spy.names) == 5
+    spy.errors.clear()
+    await asyncio.sleep(10)
+    assert len(spy.names) == 6
+    assert client._get_or_create_runtime().list_controllers() == []
+
+
+async def test_denied_release_is_not_retried_forever(client: LockClient, spy: ReleaseSpy) -> None:
+    lease = await client.lock("a").acquire()
+    spy.errors["a"] = NotAllowedError("denied")
+    with pytest.raises(NotAllowedError):
+        await lease.release()
+    await asyncio.sleep(100)
+    assert len(spy.names) == 2 + 30  # The call, the first attempt in the background, and retries.
+
+
+async def test_number_of_failed_releases_is_limited(
+    client: LockClient, spy: ReleaseSpy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_cleanup, "_MAX_FAILED_RELEASES", 2)
+    for lease in await acquire_many(client, 4):
+        spy.errors[lease.name] = TransientError("request timed out")
+        with pytest.raises(ServerUnreachable):
+            await lease.release()
+    spy.names.clear()
+    spy.errors.clear()
+    await asyncio.sleep(5)
+    assert spy.names == ["0", "1"]
+
+
+@pytest.mark.parametrize("in_blocks", [False, True], ids=["leases", "blocks"])
+async def test_close_releases_many_leases_a_few_at_a_time(
+    client: LockClient,
+    spy: ReleaseSpy,
+    redis: Redis,
+    caplog: pytest.LogCaptureFixture,
+    in_blocks: bool,
+) -> None:
+    """The releases take 20 s, which is longer than the time limit for closing with few leases."""
+    leases = await acquire_many(client, 20 * MAX_IN_FLIGHT, ttl=600)
+    tasks = [asyncio.create_task(hold_until_lost(lease)) for lease in leases if in_blocks]
+    await asyncio.sleep(0)
+    spy.delay_s = 1
+    await client.aclose()
+    assert await is_clean(redis)
+    assert (spy.max_in_flight, logged_warnings(caplog)) == (MAX_IN_FLIGHT, [])
+    await asyncio.gather(*tasks)
+
+
+async def test_close_gives_up_at_once_on_an_unreachable_server_and_logs_one_line(
+    client: LockClient, server: LockServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    leases = await acquire_many(client, 60)
+    server.pause()
+    started_at = time.monotonic()
+    await client.aclose()
+    assert time.monotonic() - started_at == approx_s(2)
+    (message,) = logged_warnings(caplog)
+    assert f"(and {len(leases) - 1} more)" in message
+
+
+async def test_release_that_fails_does_not_stop_the_others_while_closing(
+    client: LockClient, spy: ReleaseSpy, locks: LockClient
+) -> None:
+    leases = await acquire_many(client, 60)
+    spy.delay_s = 0.1
+    spy.errors["0"] = TransientError("this shard is down")
+    await client.aclose()
+    held = [lease.name for lease in leases if (await locks.lock(lease.name).inspect()).held]
+    assert held == ["0"]
+
+
+async def test_block_that_exits_as_the_client_starts_closing_still_detects_a_loss(
+    client: LockClient, redis: Redis
+) -> None:
+    with pytest.raises(LeaseLostError) as lost:
+        async with client.lock("a"):
+            waiting = asyncio.create_task(client.lock("a").acquire())
+            await asyncio.sleep(0.1)
+            await redis.delete("aiodlock:{a}")
+            closing = asyncio.create_task(client.aclose())
+            for _ in range(3):  # The client is now waiting for its waiter to leave the queue.
+                await asyncio.sleep(0)
+    assert lost.value.reason in (LostReason.DELETED, LostReason.STOLEN)
+    await asyncio.gather(closing, waiting, return_exceptions=True)
+
+
+@pytest.mark.deep
+async def test_real_server_grants_a_burst_of_try_acquire_calls_and_close_releases_them(
+    make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture
+) -> None:
+    client = make_client(ttl=600, request_timeout=30)
+    calls = [client.lock(str(n)).try_acquire(wait_timeout=0.01) for n in range(5000)]
+    leases = await asyncio.gather(*calls)
+    assert None not in leases
+    await client.aclose()
+    assert await is_clean(redis)
+    assert logged_warnings(caplog) == []
