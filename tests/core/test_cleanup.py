@@ -105,6 +105,18 @@ async def test_failed_release_is_retried_once_per_second_however_often_it_is_cal
     assert client._get_or_create_runtime().list_controllers() == []
 
 
+async def test_close_makes_a_last_attempt_for_a_failed_release(
+    client: LockClient, spy: ReleaseSpy, redis: Redis
+) -> None:
+    lease = await client.lock("a").acquire()
+    spy.errors["a"] = TransientError("request timed out")
+    with pytest.raises(ServerUnreachable):
+        await lease.release()
+    spy.errors.clear()
+    await client.aclose()
+    assert await is_clean(redis)
+
+
 async def test_denied_release_is_not_retried_forever(client: LockClient, spy: ReleaseSpy) -> None:
     lease = await client.lock("a").acquire()
     spy.errors["a"] = NotAllowedError("denied")
@@ -186,13 +198,11 @@ async def test_block_that_exits_as_the_client_starts_closing_still_detects_a_los
 
 
 @pytest.mark.deep
-async def test_real_server_grants_a_burst_of_try_acquire_calls_and_close_releases_them(
+async def test_close_releases_thousands_of_leases_on_a_real_server(
     make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = make_client(ttl=600, request_timeout=30)
-    calls = [client.lock(str(n)).try_acquire(wait_timeout=0.01) for n in range(5000)]
-    leases = await asyncio.gather(*calls)
-    assert None not in leases
+    leases = await acquire_many(client, 5000)
     await client.aclose()
     assert await is_clean(redis)
-    assert logged_warnings(caplog) == []
+    assert ({lease.state for lease in leases}, logged_warnings(caplog)) == ({"released"}, [])
