@@ -225,7 +225,7 @@ class LockOperation:
 
     async def _abandon_lease(self) -> None:
         self._begin_attempt(0.0)
-        lease = await self._choice.lock.try_acquire()
+        lease = await self._choice.lock.try_acquire(wait_timeout=0)
         if lease is not None:
             self._on_acquired(lease, has_scope=False)
             self._end_lease(was_dropped=True)
