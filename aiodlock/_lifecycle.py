@@ -29,7 +29,7 @@ from ._core.tasks import (
 _log = logging.getLogger("aiodlock")
 
 # The fixed part of the overall timeout of `aclose`: the time that it waits for `async with` lock
-# blocks to exit, plus a margin of 1 s. `aclose` adds three times `request_timeout` to this value.
+# blocks to exit, plus a margin of 1 s. `aclose` adds `request_timeout` for each round trip.
 _CLOSE_TIMEOUT_S: Final = SCOPE_EXIT_TIMEOUT_S + 1.0
 
 
@@ -107,9 +107,10 @@ class ClientLifecycle:
 
     async def aclose(self) -> None:
         """Implement `LockClient.aclose`."""
+        round_trips = self.runtime.count_closing_round_trips() if self.runtime else 3
         close_task = self._start_closing()
         cancelled = await wait_shielded(
-            close_task, timeout=_CLOSE_TIMEOUT_S + 3 * self._request_timeout
+            close_task, timeout=_CLOSE_TIMEOUT_S + round_trips * self._request_timeout
         )
         if cancelled is not None:
             raise cancelled

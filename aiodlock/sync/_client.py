@@ -295,8 +295,9 @@ class LockClient:
         lease is left to expire. If you call `close` from inside a `with lock` block, for example in
         a signal handler, that block's lease is also left to expire.
 
-        Takes at most 6 s plus three times `request_timeout`. If the call is interrupted, it
-        finishes closing before the exception propagates.
+        Takes at most 6 s plus three times `request_timeout`. On Redis, add one `request_timeout`
+        for every 1,000 leases and waiters. Other backends release fewer at a time. If the call is
+        interrupted, it finishes closing before the exception propagates.
         """
         background_loop.run_to_completion(self._async_client.aclose)
 
@@ -376,13 +377,11 @@ def _release_leases_at_exit() -> None:
                 if isinstance(owner, background_loop.Caller) and (
                     owner.thread is current_thread or owner.has_finished
                 ):
-                    runtime.background.start(
-                        controller.release_on_exit(), "releasing", controller.name
-                    )
+                    controller.release_in_background()
         # Wait for the releases, and for any timed-out acquisitions to leave the server's queues.
         async with asyncio.timeout(_EXIT_TIMEOUT_S):
             for runtime in runtimes:
-                await runtime.background.wait_for_short_tasks()
+                await runtime.cleanup.flush()
 
     if runtimes:
         background_loop.Call(release).finish()

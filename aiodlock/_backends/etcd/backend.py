@@ -23,19 +23,16 @@ from ..._core.acquire import LAST_ATTEMPT_TIMEOUT_S
 from ..._core.backend import (
     AcquireLimits,
     Acquisition,
-    Diagnosis,
     Granted,
     LeaseRef,
-    LockSnapshot,
-    NameListing,
     NotOwned,
     Refused,
     ReleaseResult,
     SupportsQueue,
-    TransientError,
     Waiter,
 )
-from ..._core.errors import LockError
+from ..._core.errors import LockError, TransientError
+from ..._core.records import Diagnosis, LockSnapshot, NameListing
 from ..inflight import InflightRequests, retry_request, wait_for_reply
 from ..listing import build_name_listing, get_literal_prefix
 from . import diagnostics, inspection
@@ -297,9 +294,9 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             return await (retry_request(attempt, timeout) if retry else attempt(timeout))
         except (TransientError, LockError):
             if contender.needs_release:
-                # The caller retries a failed release only until the key is due to expire. However,
-                # etcd may keep the key for longer, for example after a leader election. Schedule a
-                # background task to continue the retries once the caller has stopped.
+                # Not every caller keeps retrying a failed release, and etcd may keep the key beyond
+                # its TTL, for example after a leader election. Schedule a background task to retry
+                # from the time when the key is due to expire.
                 expires_at = contender.lease.expires_at if contender.lease else clock.now()
                 self._cleanup.schedule(
                     contender, expires_at, partial(attempt, self._request_timeout)
