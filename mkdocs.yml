@@ -149,7 +149,6 @@ nav:
           - Observers and events: reference/api/events.md
           - aiodlock.fastapi: reference/api/fastapi.md
           - aiodlock.fencing: reference/api/fencing.md
-          - aiodlock.redispy: reference/api/redispy.md
           - aiodlock.sync: reference/api/sync.md
           - aiodlock.testing: reference/api/testing.md
       - URLs: reference/urls.md

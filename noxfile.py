@@ -174,22 +174,6 @@ def chaos(session: nox.Session) -> None:
     session.run("python", "-m", "tests.chaos", *session.posargs)
 
 
-@nox.session(python=PYTHONS[0])
-@nox.parametrize("redis", ["==5.2.0", "<9"])
-def redispy(session: nox.Session, redis: str) -> None:
-    """Run the lock tests from redis-py's source distribution against the drop-in lock."""
-    install(session)
-    session.install("--no-config", "--upgrade", "pip", f"redis{redis}")
-    print_version = "from importlib.metadata import version; print(version('redis'))"
-    version = str(session.run("python", "-c", print_version, silent=True)).strip()
-    directory = session.create_tmp()
-    sdist = ("--no-deps", "--no-binary", "redis", f"redis=={version}")
-    session.run("python", "-m", "pip", "download", "-q", *sdist, "-d", directory)
-    session.run(
-        "python", "-m", "tests.tools.upstream_redispy", f"{directory}/redis-{version}.tar.gz"
-    )
-
-
 @nox.session(python=PYTHONS[0], default=False)
 def release(session: nox.Session) -> None:
     """Update the version and changelog, and build the distributions. Usage: `-- VERSION`."""

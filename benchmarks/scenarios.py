@@ -62,7 +62,7 @@ _UNCONTENDED_CLIENTS: Final = (
 )
 _CONTENDED_CLIENTS: Final = (
     *_BASE_CLIENTS,
-    *("aiodlock-with", "fifo", "python-redis-lock", "redis-lock-py", "coredis", "drop-in"),
+    *("aiodlock-with", "fifo", "python-redis-lock", "redis-lock-py", "coredis"),
 )
 _HANDOFF_CLIENTS: Final = ("aiodlock", "redis-py", "baseline-scripts", "fifo")
 _BLOCKING_CLIENTS: Final = ("aiodlock-sync", "redis-py-sync", "python-redis-lock-renewing")
@@ -92,7 +92,7 @@ def _make_fault_scenario(
 SCENARIOS: Final = (
     Scenario(
         "cycle-1", "1 task, uncontended", "uncontended", 1,
-        (*_UNCONTENDED_CLIENTS, "baseline-redis-py", "drop-in", "failover-grace", "max-stall"),
+        (*_UNCONTENDED_CLIENTS, "baseline-redis-py", "failover-grace", "max-stall"),
         quick_clients=(*_UNCONTENDED_CLIENTS, "baseline-redis-py"),
     ),
     Scenario(

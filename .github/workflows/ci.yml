@@ -24,7 +24,7 @@ jobs:
           - tests-3.13
           - tests-3.14
           - tests-3.15
-          - oldest redispy
+          - oldest
           - deep
     steps:
       - uses: actions/checkout@v5

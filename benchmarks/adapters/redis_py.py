@@ -9,17 +9,15 @@ from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.cluster import ClusterNode
 
 from aiodlock._backends.redis.connection.protocol import compute_sha1
-from aiodlock.redispy import Lock as DropIn
 
 from .base import BaseAdapter, LockHandle, RedisPyAdapter, WorkerConfig
 from .baseline import COMPARE_AND_DELETE
 
 
 class RedisPyLockAdapter(BaseAdapter):
-    """Uses `Redis.lock()`, which retries every 0.1 seconds, or aiodlock's drop-in replacement."""
+    """Uses `Redis.lock()`, which retries every 0.1 seconds."""
 
-    def __init__(self, *, drop_in: bool = False, **pool_options: Any) -> None:
-        self._lock_class = DropIn if drop_in else None
+    def __init__(self, **pool_options: Any) -> None:
         self._pool_options = pool_options
 
     async def open(self, config: WorkerConfig) -> None:
@@ -31,7 +29,7 @@ class RedisPyLockAdapter(BaseAdapter):
             self._redis = RedisCluster(startup_nodes=nodes)
 
     def create_handle(self, name: str, ttl_s: float) -> LockHandle:
-        lock = self._redis.lock(name, timeout=ttl_s, lock_class=self._lock_class)
+        lock = self._redis.lock(name, timeout=ttl_s)
         return LockHandle(lock.acquire, lambda _: lock.release())
 
     async def aclose(self) -> None:

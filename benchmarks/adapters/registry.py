@@ -157,13 +157,6 @@ CLIENTS: Final[dict[str, AdapterSpec]] = {
         module="blocking",
         class_name="BlockingRedisPyAdapter",
     ),
-    "drop-in": AdapterSpec(
-        "aiodlock.redispy drop-in Lock",
-        "redis_py",
-        "RedisPyLockAdapter",
-        {"drop_in": True},
-        unsupported=_NO_WATCHDOG,
-    ),
     "raw": AdapterSpec(
         "redis-py, plain commands without its Lock class",
         "redis_py",

@@ -80,7 +80,7 @@ for name in ("SIGHUP", "SIGQUIT", "SIGKILL", "SIGSTOP", "SIGCONT", "SIGUSR1", "S
     delattr(signal, name)
 sys.modules.update(dict.fromkeys(("fcntl", "pwd", "termios", "resource")))
 
-import aiodlock, aiodlock.fencing, aiodlock.redispy, aiodlock.testing
+import aiodlock, aiodlock.fencing, aiodlock.testing
 from aiodlock.cli import main
 
 async def acquire():

@@ -25,7 +25,6 @@ from aiodlock.fastapi import Locked, install
 from aiodlock.fencing import RedisFence
 from tests.support.timing import approx_s
 
-# `aiodlock.redispy` is omitted, because its signatures are those of redis-py.
 MODULES = ("", ".sync", ".fastapi", ".fencing", ".otel", ".testing")
 NOT_DURATIONS = {"factor", "jitter", "chance"}
 # These constructors reject every value of the option. It is checked through `from_url()` instead.

@@ -11,10 +11,8 @@ from typing import Any
 
 import pytest
 from redis.asyncio import Redis
-from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from aiodlock import LeaseLostError, LockClient, LockTimeout
-from aiodlock.redispy import Lock as DropIn
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.polling import wait_until
@@ -138,31 +136,6 @@ async def test_failed_cleanup_is_logged_with_the_lock_name(
         "Failed to release lock 'y', which may stay held until it expires: "
     )
     assert get_extra_fields(records[0]) == {"lock_name": "y"}
-
-
-@pytest.mark.parametrize(("key", "name"), [("x", "x"), (b"x\xff", r"x\xff"), (7, "7")])
-async def test_drop_in_lock_logs_its_key(
-    proxy: ChaosProxy, caplog: pytest.LogCaptureFixture, key: Any, name: str
-) -> None:
-    """Covers the warning about a missing timeout and both warnings about a failed cleanup."""
-    async with Redis.from_url(proxy.url, socket_timeout=0.1) as proxied:
-        lock = proxied.lock(key, lock_class=DropIn)
-        proxy.black_hole()
-        with capture_records(caplog, logging.WARNING) as records:
-            with pytest.raises(RedisTimeoutError):
-                await lock.acquire()
-            lock.local.token = b"mine"
-            releasing = asyncio.create_task(lock.release())
-            await asyncio.sleep(0)
-            releasing.cancel()
-            await asyncio.wait([releasing])
-            await wait_until(lambda: len(records) == 3)
-    assert [record.message.partition(": ")[0] for record in records] == [
-        f"Lock {name!r} has no timeout",
-        f"Background task failed while rolling back {name!r}",
-        f"Background task failed while releasing {name!r}",
-    ]
-    assert [get_extra_fields(record) for record in records] == [{"lock_name": name}] * 3
 
 
 async def test_debug_level_logs_every_state_change(

@@ -16,7 +16,7 @@ import pytest
 from redis.asyncio import ConnectionPool, Redis
 from wrapt import ObjectProxy
 
-from aiodlock import LockClient, redispy, sync
+from aiodlock import LockClient, sync
 from aiodlock.fencing import Grant, SqlFence
 from aiodlock.testing import LockServer
 from tests.support.polling import HANG_TIMEOUT_S
@@ -110,8 +110,6 @@ async def test_wrapped_redis_client_and_connections_work(session_server: LockSer
         redis: Any = ObjectProxy(client)
         async with LockClient(redis, request_timeout=HANG_TIMEOUT_S) as locks, locks.lock(name):
             assert await locks.lock(name).try_acquire() is None
-        async with redispy.Lock(redis, name, timeout=30):
-            assert await client.exists(name)
 
 
 FORKING_PROGRAM = """

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import LeaseLostError, LockClient, LostReason, ServerUnreachable, redispy
+from aiodlock import LeaseLostError, LockClient, LostReason, ServerUnreachable
 from aiodlock.fencing import RedisFence
 from tests.support.internals import _keys
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
@@ -222,12 +222,12 @@ async def test_planned_failover_moves_every_api_to_the_new_primary(
         deployment.client() as other,
     ):
         fence = RedisFence(other)
-        async with locks.lock("before"), redispy.Lock(other, "before", timeout=60):
-            pass
+        async with locks.lock("before"):
+            await fence.claim_once("before")
         old, new = await deployment.get_master(), await deployment.get_replica()
         await deployment.fail_over()
         await deployment.wait_for_failover(old)
         await asyncio.sleep(2)  # The documented limit.
-        async with locks.lock("a"), redispy.Lock(other, "b", timeout=60):
+        async with locks.lock("a"):
             await fence.claim_once("c")
-            assert await execute_command(new, "EXISTS", KEY, "b", "aiodlock-fence:once:{c}") == 3
+            assert await execute_command(new, "EXISTS", KEY, "aiodlock-fence:once:{c}") == 2

@@ -11,9 +11,9 @@ from typing import Any, cast
 import pytest
 from redis.asyncio import Redis
 from redis.asyncio.sentinel import Sentinel
-from redis.exceptions import LockNotOwnedError
+from redis.exceptions import ConnectionError as RedisConnectionError
 
-from aiodlock import LeaseLostError, LockClient, ServerUnreachable, redispy
+from aiodlock import LeaseLostError, LockClient, ServerUnreachable
 from aiodlock.fencing import RedisFence
 from tests.support import leaks
 from tests.support.holders import has_subscription
@@ -66,14 +66,12 @@ async def deployment(virtual_loop: VirtualLoop) -> AsyncIterator[SentinelDeploym
         yield SentinelDeployment(virtual_loop, stack)
 
 
-@pytest.fixture(params=["client", "quorum", "redispy", "fence"])
+@pytest.fixture(params=["client", "quorum", "fence"])
 async def acquire(
     request: pytest.FixtureRequest, deployment: SentinelDeployment
 ) -> AcquireFunction:
     """Return an acquire function for each API that accepts a Sentinel client."""
     redis = deployment.redis()
-    if request.param == "redispy":
-        return lambda name: redispy.Lock(redis, name, timeout=30).acquire()
     if request.param == "fence":
         return RedisFence(redis).claim_once
     if request.param == "quorum":  # The third node is down, so the first one's vote is needed.
@@ -213,25 +211,14 @@ async def test_continually_blocked_loop_locks_and_follows_failover(
     assert await lease.release() is False
 
 
-async def test_drop_in_loses_lock_that_only_old_primary_has(deployment: SentinelDeployment) -> None:
-    lock = redispy.Lock(deployment.redis(), "n", timeout=30)
-    await lock.acquire()
-    assert await lock.owned()
-    deployment.announce()
-    await asyncio.sleep(FAILOVER_TIMEOUT_S)
-    assert not await lock.owned()
-    with pytest.raises(LockNotOwnedError):
-        await lock.extend(1)
-
-
-async def test_drop_in_rejects_late_grant_from_old_primary(deployment: SentinelDeployment) -> None:
-    redis = deployment.redis()
-    await redispy.Lock(redis, "before", timeout=30).acquire()
+async def test_fence_rejects_late_reply_from_old_primary(deployment: SentinelDeployment) -> None:
+    fence = RedisFence(deployment.redis())
+    await fence.claim_once("before")
     deployment.old.pause()
     deployment.announce()
     deployment.loop.call_later(FAILOVER_TIMEOUT_S, deployment.old.resume)
-    await redispy.Lock(redis, "after", timeout=30).acquire()
-    assert await has_granted(deployment.new, "after")
+    with pytest.raises(RedisConnectionError, match="new primary"):
+        await fence.claim_once("after")
 
 
 async def test_late_extension_on_borrowed_connection_is_rejected(

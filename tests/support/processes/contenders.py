@@ -14,18 +14,14 @@ import random
 import signal
 import sys
 import time
-import uuid
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple, Self
 
 from redis.asyncio import Redis
-from redis.asyncio.lock import Lock as RedisPyLock
-from redis.exceptions import LockError
 
 from aiodlock import LeaseLostError, Lock, LockClient
-from aiodlock.redispy import Lock as DropIn
 from tests.support.internals import Interval, find_overlaps
 from tests.support.polling import HANG_TIMEOUT_S
 from tests.support.processes.base import WorkerProcess
@@ -142,27 +138,7 @@ async def open_naive_lock(config: WorkerConfig) -> AsyncIterator[Section]:
         yield section
 
 
-@contextlib.asynccontextmanager
-async def open_mixed_redispy_lock(config: WorkerConfig) -> AsyncIterator[Section]:
-    """Use redis-py's lock in even workers, and the drop-in replacement in odd workers."""
-    lock_class = DropIn if config.number % 2 else RedisPyLock
-
-    @contextlib.asynccontextmanager
-    async def section() -> AsyncIterator[SectionGrant]:
-        lock = redis.lock(KEY, timeout=config.ttl, lock_class=lock_class)
-        await lock.acquire(token=f"worker-{config.number}:{uuid.uuid4().hex}")
-        # This lock exposes no deadline, so use the TTL minus an allowance for the round trip.
-        deadline_ns = time.monotonic_ns() + int((config.ttl - 0.1) * 1e9)
-        yield SectionGrant(0, deadline_ns, lambda: time.monotonic_ns() < deadline_ns)
-        with contextlib.suppress(LockError):
-            await lock.release()
-
-    async with Redis.from_url(config.url) as redis:
-        yield section
-
-
 LOCK_IMPLEMENTATIONS: dict[str, Callable[[WorkerConfig], AbstractAsyncContextManager[Section]]] = {
-    "redis-py, old and new": open_mixed_redispy_lock,
     "aiodlock": open_aiodlock,
     "several names": open_multi_lock,
     "readers, writer": open_aiodlock,
