@@ -124,8 +124,7 @@ class ClientLifecycle:
         """Close the client if the application discarded it without closing it.
 
         The event loop refers to the client's connections, so garbage collection alone would never
-        free them or return them to the application's connection pool. If the client still holds
-        leases, closing is delayed until they have all ended.
+        free them. If the client still holds leases, closing is delayed until they have all ended.
         """
         runtime = self.runtime
         if runtime is None or runtime.loop.is_closed():

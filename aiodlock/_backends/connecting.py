@@ -44,7 +44,7 @@ async def open_connection(
     connection is passed to `close`.
 
     Errors from the second attempt are ignored, because the first attempt may have caused them, for
-    example by taking the last connection in a pool.
+    example by reaching the server's connection limit.
 
     Raises:
         TimeoutError: No attempt succeeded within `timeout` seconds.

@@ -11,11 +11,17 @@ from typing import Any, Final, cast
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.client import Pipeline
 
-from .._backends.redis.compat import check_resp3_support
+from .._backends.redis.compat import (
+    FENCE_INTERNALS,
+    check_client_internals,
+    check_redis_py_internals,
+    check_resp3_support,
+)
 from .._backends.redis.connection.protocol import wrap_as_redis_error
-from .._backends.redis.connection.sentinel import execute_on_primary, uses_sentinel
+from .._backends.redis.connection.sentinel import uses_sentinel
 from .._core.validation import describe_value, validate_ttl
 from ._grant import Grant, HasFencingToken, StaleFenceError, to_grant, validate_name
+from ._sentinel import execute_on_primary
 
 _MAX_PREFIX_BYTES: Final = 128
 # Lua's unpack() fails at about 8000 arguments, so this limit leaves a wide safety margin.
@@ -53,6 +59,9 @@ class RedisFence:
                 f"got {describe_value(redis)}"
             )
         check_resp3_support(redis)
+        if uses_sentinel(redis):
+            check_redis_py_internals(FENCE_INTERNALS)
+            check_client_internals(redis)
         if not isinstance(prefix, str):
             raise TypeError(f"'prefix' must be a str; got {describe_value(prefix)}")
         if len(prefix.encode()) > _MAX_PREFIX_BYTES or set("{}") & set(prefix):

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 
 import pytest
 import redis as redis_py
-from redis.asyncio import BlockingConnectionPool, ConnectionPool, Redis, RedisCluster
+from redis.asyncio import BlockingConnectionPool, Connection, ConnectionPool, Redis, RedisCluster
 from redis.auth.token import SimpleToken
 from redis.cluster import LoadBalancingStrategy
 from redis.credentials import StreamingCredentialProvider
@@ -31,7 +31,7 @@ from tests.backends.redis.harness import (
 )
 from tests.contract.cases import has_waiters
 from tests.contract.redis_clients import CONTRACT_CASES, from_url
-from tests.support.compat import REDIS_PY_MAJOR, REQUIRES_CLUSTER_SUPPORT
+from tests.support.compat import REDIS_PY_MAJOR
 from tests.support.internals import get_controller
 from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
 from tests.support.servers import redis as redis_servers
@@ -82,18 +82,6 @@ def from_pool(pool_class: type[ConnectionPool], **options: Any) -> HarnessFactor
         )
 
     return open_harness
-
-
-class LifoPool(ConnectionPool):
-    """A user-defined connection pool class."""
-
-    def get_available_connection(self) -> Any:
-        """Return the most recently released connection, or a new one if none is idle."""
-        if not self._available_connections:
-            return super().get_available_connection()  # type: ignore[no-untyped-call]
-        connection = self._available_connections.pop()
-        self._in_use_connections.add(connection)
-        return connection
 
 
 @asynccontextmanager
@@ -182,10 +170,8 @@ CLIENT_TYPES: dict[str, HarnessFactory] = {
         shared_servers.plain.url, shared_servers.plain
     ),
     "single connection client": from_redis(single_connection_client=True),
-    "two connections": from_redis(max_connections=2),
-    "three connections": from_redis(max_connections=3),
+    "one connection": from_redis(max_connections=1),
     "blocking pool": from_pool(BlockingConnectionPool, max_connections=3, timeout=1),
-    "custom pool": from_pool(LifoPool),
     # These four cover every pair of values for the protocol, the encoding and response decoding.
     "RESP2 latin-1 decoded": from_redis(protocol=2, encoding="latin-1", decode_responses=True),
     "RESP2 utf-8 as bytes": from_redis(protocol=2),
@@ -290,10 +276,10 @@ async def test_credential_outage_does_not_mask_block_error_or_prevent_release(
         assert not (await locks.lock("a").inspect()).held
 
 
-class BrokenPool(ConnectionPool):
-    """A user-defined connection pool that always raises."""
+class BrokenConnection(Connection):
+    """A user-defined connection class that always raises."""
 
-    def get_available_connection(self) -> Any:
+    def __init__(self, **_: Any) -> None:
         raise redis_servers.NoTokenError("no token")
 
 
@@ -302,7 +288,7 @@ async def fail_on_connect(_: Any) -> None:
     raise redis_servers.NoTokenError("no token")
 
 
-@pytest.mark.parametrize("source", ["credentials", "cluster credentials", "callback", "pool"])
+@pytest.mark.parametrize("source", ["credentials", "cluster credentials", "callback", "class"])
 async def test_error_while_connecting_raises_server_unreachable(
     source: str, shared_servers: SharedServers
 ) -> None:
@@ -314,7 +300,7 @@ async def test_error_while_connecting_raises_server_unreachable(
         "credentials": lambda: Redis(port=port, credential_provider=provider),
         "cluster credentials": lambda: shared_servers.cluster.client(credential_provider=provider),
         "callback": lambda: Redis(port=port, redis_connect_func=fail_on_connect),
-        "pool": lambda: Redis.from_pool(BrokenPool()),  # type: ignore[no-untyped-call]
+        "class": lambda: Redis.from_pool(ConnectionPool(BrokenConnection)),
     }[source]()
     async with aclosing(redis), LockClient(redis, request_timeout=1.5) as locks:
         for operation in (locks.lock("a").try_acquire, locks.lock("a").inspect):
@@ -381,15 +367,6 @@ def test_cluster_with_old_redis_py_reports_required_version(
     monkeypatch.setattr(redis_py, "__version__", "7.4.1")
     with pytest.raises(RuntimeError, match=r"requires redis-py 8\.0 or newer, found 7\.4\.1"):
         LockClient(RedisCluster(host="localhost", port=1))
-
-
-@pytest.mark.parametrize(
-    "client", [Redis, pytest.param(RedisCluster, marks=REQUIRES_CLUSTER_SUPPORT)]
-)
-def test_client_limited_to_one_connection_is_rejected(client: Callable[..., Any]) -> None:
-    """Requests and pub/sub messages need separate connections."""
-    with pytest.raises(ValueError, match="max_connections"):
-        LockClient(client(host="localhost", port=1, max_connections=1))
 
 
 @pytest.mark.parametrize("policy", ["volatile-ttl", "allkeys-random"])

@@ -384,7 +384,6 @@ INVALID_ARGUMENTS: dict[str, tuple[Constructor, str, tuple[object, ...], tuple[o
     ),
     "url": (LockClient.from_url, "redis://|url", (None, 5, b"redis://x"), ("http://localhost", "")),
     "redis": (LockClient, r"redis\.asyncio\.Redis", (None, "redis://x", BlockingRedis()), ()),
-    "one connection": (LockClient, "at least 2", (), (Redis(max_connections=1),)),
 }
 
 

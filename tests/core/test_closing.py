@@ -441,16 +441,6 @@ async def test_closed_client_can_be_entered_again(make_client: MakeClient, redis
         assert list_library_tasks() == []
 
 
-async def test_close_returns_connections_to_the_users_pool(server: LockServer) -> None:
-    """A pool of three connections serves several lock clients in turn and stays usable."""
-    async with Redis.from_url(server.url, max_connections=3) as user_redis:
-        for _ in range(3):
-            async with LockClient(user_redis) as locks:
-                await ensure_subscribed(locks)
-            assert list_library_tasks() == []
-            assert await asyncio.gather(*(user_redis.exists(KEY) for _ in range(3))) == [0, 0, 0]
-
-
 def test_using_a_client_from_another_loop_raises(server: LockServer) -> None:
     """Acquiring, closing and entering all raise, and the first loop can still use the client.
 

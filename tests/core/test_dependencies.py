@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 import pkgutil
 import re
 import subprocess
@@ -9,12 +10,20 @@ import sys
 
 import pytest
 from redis.asyncio import Redis, RedisCluster
+from redis.asyncio.sentinel import Sentinel
 
 from aiodlock import LockClient
 from aiodlock.cli import main
+from aiodlock.fencing import RedisFence
 from aiodlock.testing import postgres_server
 from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
-from tests.support.internals import CLUSTER_INTERNALS, INTERNALS
+from tests.support.internals import (
+    CLUSTER_ATTRIBUTES,
+    CLUSTER_INTERNALS,
+    FENCE_INTERNALS,
+    INTERNALS,
+    SENTINEL_POOL_ATTRIBUTES,
+)
 
 
 def run_python(code: str) -> str:
@@ -96,6 +105,36 @@ def test_cluster_internals_are_required_only_for_a_cluster(
         LockClient(cluster)
 
 
+@pytest.mark.parametrize("name", FENCE_INTERNALS)
+def test_sentinel_fence_rejects_redis_py_without_an_internal(
+    monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    client = Sentinel([]).master_for("service")
+    remove_internal(monkeypatch, name)
+    with pytest.raises(RuntimeError, match=f"aiodlock needs {name.replace(':', '.')}"):
+        RedisFence(client)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        *(f"connection_pool.{name}" for name in SENTINEL_POOL_ATTRIBUTES),
+        *(pytest.param(name, marks=REQUIRES_CLUSTER_SUPPORT) for name in CLUSTER_ATTRIBUTES),
+    ],
+)
+def test_client_without_an_undocumented_attribute_is_rejected(
+    monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    is_cluster = name in CLUSTER_ATTRIBUTES
+    client = RedisCluster(host="localhost", port=1) if is_cluster else Sentinel([]).master_for("a")
+    path, _, attribute = name.rpartition(".")
+    owner = operator.attrgetter(path)(client) if path else client
+    is_property = isinstance(getattr(type(owner), attribute, None), property)
+    monkeypatch.delattr(type(owner) if is_property else owner, attribute)
+    with pytest.raises(RuntimeError, match=rf"is not supported: aiodlock needs \S+\.{attribute},"):
+        LockClient(client)
+
+
 def test_cli_reports_an_unsupported_redis_py(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -107,7 +146,7 @@ def test_cli_reports_an_unsupported_redis_py(
 @pytest.mark.deep
 def test_missing_internals_do_not_break_imports_before_the_check() -> None:
     stderr = run_python(
-        "import redis.asyncio; del redis.asyncio.connection.BaseParser, redis.client.NEVER_DECODE;"
+        "import redis.asyncio; del redis.asyncio.connection.BaseParser;"
         "import aiodlock._backends.redis.inspection; aiodlock.LockClient.from_url('redis://a')"
     )
     assert "is not supported: aiodlock needs redis.asyncio.connection.BaseParser" in stderr

@@ -202,7 +202,7 @@ def collect_tokens_in_child(url: str, times: int) -> list[int]:
 async def test_forked_child_can_lock_with_a_user_supplied_redis_client(
     kind: str, server: LockServer
 ) -> None:
-    """The child gets a new pool of the same type. The parent's lease and connections still work."""
+    """The child opens its own connections. The parent's lease and connections still work."""
     assert await forking.run_fork_program(kind, [server]) == ["child: held", "parent: held"]
 
 

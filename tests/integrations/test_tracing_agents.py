@@ -13,7 +13,7 @@ import asyncpg
 import psycopg
 import psycopg2
 import pytest
-from redis.asyncio import ConnectionPool, Redis
+from redis.asyncio import Connection, ConnectionPool, Redis
 from wrapt import ObjectProxy
 
 from aiodlock import LockClient, sync
@@ -101,12 +101,13 @@ async def test_batched_queries_are_not_attributed_to_one_request(
 
 
 async def test_wrapped_redis_client_and_connections_work(session_server: LockServer) -> None:
-    class TracedPool(ConnectionPool):
-        def make_connection(self) -> Any:
-            return ObjectProxy(super().make_connection())  # type: ignore[no-untyped-call]
+    def create_traced_connection(**options: Any) -> Any:
+        return ObjectProxy(Connection(**options))
 
+    pool = ConnectionPool.from_url(session_server.url)
+    pool.connection_class = create_traced_connection  # type: ignore[assignment]
     name = uuid.uuid4().hex
-    async with Redis.from_pool(TracedPool.from_url(session_server.url)) as client:
+    async with Redis.from_pool(pool) as client:
         redis: Any = ObjectProxy(client)
         async with LockClient(redis, request_timeout=HANG_TIMEOUT_S) as locks, locks.lock(name):
             assert await locks.lock(name).try_acquire() is None

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import inspect
+import operator
 import pkgutil
+from collections.abc import Mapping
 from typing import Any, Final
 
 import redis
-from redis.asyncio import Connection, ConnectionPool, Redis, RedisCluster
+from redis.asyncio import Connection, ConnectionPool, Redis, RedisCluster, SSLConnection
+from redis.asyncio.cluster import ClusterNode
+from redis.asyncio.sentinel import SentinelConnectionPool
 from redis.credentials import CredentialProvider
 
 _CLIENT_PARAMETERS: Final = inspect.signature(Redis).parameters
@@ -30,21 +34,41 @@ HAS_ASYNC_CREDENTIALS: Final = hasattr(CredentialProvider, "get_credentials_asyn
 # versions issue a warning if one is passed.
 _GET_CONNECTION_ARGS: Final = ("_",) if redis.__version__.startswith("5.2.") else ()
 
+# These options tie a connection to its pool, or are not meant for a connection at all. The option
+# `connection_pool` is kept, because Sentinel's connection classes require it.
+_POOL_OPTION_PREFIXES: Final = (
+    *("maint", "orig_", "oss_cluster_maint_", "himport_registry"),
+    *("connection_class", "max_connections", "response_callbacks"),
+)
+
 # aiodlock depends on these undocumented parts of redis-py, which a minor release could remove.
-# `Connection._writer` is not listed because it is optional: if it is missing,
-# connection/transport.py uses redis-py's public methods instead.
+# Three more are optional: `Connection._writer` (see connection/transport.py), and
+# `SSLConnection.ssl_context` and `ClusterNode._free`, which are used to reload TLS files.
 INTERNALS: Final = (
-    "redis.asyncio:ConnectionPool.get_available_connection",
-    "redis.asyncio:ConnectionPool.ensure_connection",
     "redis.asyncio.connection:BaseParser.parse_error",
-    "redis.client:NEVER_DECODE",
-    *(["redis.asyncio:Connection.set_re_auth_token"] if HAS_ASYNC_CREDENTIALS else []),
+    "redis.asyncio:Redis.parse_response",
+    "redis.asyncio.sentinel:SentinelManagedConnection.connect_to",
 )
 CLUSTER_INTERNALS: Final = (
-    "redis.asyncio.cluster:ClusterNode.acquire_connection",
-    "redis.asyncio.cluster:ClusterNode.release",
     "redis.asyncio.cluster:NodesManager.move_slot",
     "redis.asyncio.cluster:NodesManager.initialize",
+)
+# `RedisFence` needs these with Sentinel.
+FENCE_INTERNALS: Final = (
+    *INTERNALS,
+    "redis.asyncio:ConnectionPool.get_available_connection",
+    "redis.asyncio:ConnectionPool.ensure_connection",
+)
+# These attributes exist only on instances.
+POOL_ATTRIBUTES: Final = ("connection_class", "connection_kwargs")
+SENTINEL_POOL_ATTRIBUTES: Final = (
+    *POOL_ATTRIBUTES,
+    *("is_master", "master_address", "service_name", "sentinel_manager.sentinels"),
+)
+CLUSTER_ATTRIBUTES: Final = (
+    *("connection_kwargs", "startup_nodes", "nodes_manager.startup_nodes"),
+    *("nodes_manager.address_remap", "nodes_manager.require_full_coverage"),
+    "nodes_manager._dynamic_startup_nodes",
 )
 
 
@@ -59,12 +83,36 @@ def check_redis_py_internals(names: tuple[str, ...] = INTERNALS, oldest: str = "
         try:
             pkgutil.resolve_name(name)
         except (AttributeError, ImportError):
-            raise RuntimeError(
-                f"redis-py {redis.__version__} is not supported: aiodlock needs "
-                f"{name.replace(':', '.')}, which this version does not have. "
-                "Install a different version of redis-py: "
-                f"pip install 'redis>={oldest},<9,!={redis.__version__}'"
-            ) from None
+            raise _make_unsupported_error(name.replace(":", "."), oldest) from None
+
+
+def check_client_internals(client: Redis | RedisCluster) -> None:
+    """Check that `client` has the undocumented attributes that aiodlock reads.
+
+    Raises:
+        RuntimeError: An attribute is missing.
+    """
+    names: tuple[str, ...]
+    owner: object
+    if isinstance(client, RedisCluster):
+        owner, names, oldest = client, CLUSTER_ATTRIBUTES, "8"
+    else:
+        owner, oldest = client.connection_pool, "5.2"
+        is_sentinel = isinstance(owner, SentinelConnectionPool)
+        names = SENTINEL_POOL_ATTRIBUTES if is_sentinel else POOL_ATTRIBUTES
+    for name in names:
+        try:
+            operator.attrgetter(name)(owner)
+        except AttributeError:
+            raise _make_unsupported_error(f"{type(owner).__name__}.{name}", oldest) from None
+
+
+def _make_unsupported_error(name: str, oldest: str) -> RuntimeError:
+    return RuntimeError(
+        f"redis-py {redis.__version__} is not supported: aiodlock needs {name}, which this version "
+        "does not have. Install a different version of redis-py: "
+        f"pip install 'redis>={oldest},<9,!={redis.__version__}'"
+    )
 
 
 def check_cluster_support() -> None:
@@ -89,20 +137,47 @@ async def get_connection(pool: ConnectionPool) -> Connection:
     return connection
 
 
-def list_idle_connections(pool: object) -> list[Any]:
-    """Return the idle connections of a redis-py pool or cluster node.
+def list_idle_connections(node: ClusterNode) -> list[Connection]:
+    """Return the idle connections of `node`, or nothing if redis-py no longer exposes them."""
+    return list(getattr(node, "_free", ()))
 
-    This reads private attributes of redis-py, and returns an empty list if they do not exist.
+
+def remove_pool_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those options of a pool or cluster that also suit a connection outside of it."""
+    return {
+        name: value for name, value in options.items() if not name.startswith(_POOL_OPTION_PREFIXES)
+    }
+
+
+class _NonStreamingProvider(CredentialProvider):
+    """Hides a provider's streaming interface, so that a client does not subscribe to it.
+
+    A streaming provider may have only one subscriber, which must remain the user's client.
     """
-    return [*getattr(pool, "_available_connections", ()), *getattr(pool, "_free", ())]
+
+    def __init__(self, provider: CredentialProvider) -> None:
+        self._provider = provider
+
+    async def get_credentials_async(self) -> tuple[str] | tuple[str, str]:
+        return await self._provider.get_credentials_async()
 
 
-def prefer_open_connections(pool: object) -> None:
-    """Make `pool` return its open connections before its closed ones.
-
-    A pool normally returns the connection that was released last, even if that one is closed.
-    """
-    getattr(pool, "_available_connections", []).sort(key=lambda each: each.is_connected)
+def copy_cluster_client(cluster: RedisCluster) -> RedisCluster:
+    """Return a client for loading the slot map of `cluster`, with its own connection pools."""
+    manager = cluster.nodes_manager
+    options = remove_pool_options(cluster.connection_kwargs)
+    options.pop("redis_connect_func", None)  # It only enables reading from replicas.
+    if provider := options.get("credential_provider"):
+        options["credential_provider"] = _NonStreamingProvider(provider)
+    nodes = (*cluster.startup_nodes, *manager.startup_nodes.values())
+    return RedisCluster(
+        startup_nodes=[ClusterNode(node.host, node.port) for node in nodes],
+        ssl=issubclass(cluster.connection_kwargs["connection_class"], SSLConnection),
+        address_remap=manager.address_remap,
+        require_full_coverage=manager.require_full_coverage,
+        dynamic_startup_nodes=manager._dynamic_startup_nodes,  # noqa: SLF001
+        **options,
+    )
 
 
 def check_resp3_support(client: Redis | RedisCluster) -> None:

@@ -11,7 +11,7 @@ import warnings
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from redis import Redis as BlockingRedis
 from redis import RedisCluster as BlockingRedisCluster
@@ -29,10 +29,12 @@ from .backend import RedisBackend
 from .compat import (
     HAS_ASYNC_CREDENTIALS,
     REDIS_PY_CONNECT_TIMEOUT_S,
+    check_client_internals,
     check_cluster_support,
     check_redis_py_internals,
 )
 from .connection.cluster import ClusterRouter
+from .connection.protocol import Connector, has_tls_enabled
 from .connection.router import ConnectionRouter, PrimaryRouter
 from .connection.sentinel import MajoritySentinelRouter, SentinelRouter, uses_sentinel
 from .grace import CLUSTER_UNSUPPORTED_REASON, GraceBackend
@@ -49,15 +51,14 @@ class RedisFactory(BackendFactory):
     """Creates backends for a single server, a Sentinel-managed primary or a cluster.
 
     Args:
-        redis: The redis-py client. The factory closes this client only if `client_factory` is
-            given or `take_ownership` was called.
-        client_factory: A function that creates a new redis-py client. It is used to replace a
-            client that was closed, or that was inherited from the parent process in a fork.
+        redis: The redis-py client. Backends only read its settings, and open their own
+            connections. The factory closes the client only if `take_ownership` was called.
+        client_factory: A function that creates a new redis-py client, if the user did not supply
+            the client.
         url: The URL that the client was created from.
 
     Raises:
         TypeError: `redis` is not an asyncio `Redis` or `RedisCluster` client.
-        ValueError: The client's pool allows fewer than 2 connections.
     """
 
     unsupported: Mapping[Feature, str] = {Feature.GUARD: GUARD_UNSUPPORTED_REASON}
@@ -73,7 +74,6 @@ class RedisFactory(BackendFactory):
         self._url = url
         self.redis: Redis | RedisCluster = validate_client(redis)
         self._client_factory = client_factory
-        self._is_inherited = False
         self._closes_supplied_client = False
         timeout = self.redis.get_connection_kwargs().get("socket_connect_timeout")
         # redis-py fills in a default connect timeout, so we cannot tell whether the user chose that
@@ -110,9 +110,9 @@ class RedisFactory(BackendFactory):
 
     @property
     def server(self) -> RedisServer:
-        """The redis-py client that is currently in use, together with its address and URL."""
+        """The server's address and URL."""
         label = self.address if self._url is None else self._url.address
-        return RedisServer(label, self.redis, self._url)
+        return RedisServer(label, self._url)
 
     def enable_failover_grace(self, seconds: float) -> None:
         if isinstance(self.redis, RedisCluster):
@@ -148,8 +148,6 @@ class RedisFactory(BackendFactory):
 
         The function takes a callback, which the router calls when a connection is lost.
         """
-        if self._is_inherited:
-            self.redis, self._is_inherited = copy_with_new_pool(self.redis), False
         return make_router_factory(
             self.redis,
             request_timeout=request_timeout,
@@ -161,15 +159,13 @@ class RedisFactory(BackendFactory):
         if self._client_factory is None:
             raise UnsupportedFeatureError(
                 "'max_stall' is not supported when you pass a redis-py client to LockClient, "
-                "because redis-py's connections cannot be used while the event loop is blocked. "
+                "because that client's callbacks may depend on the event loop that is blocked. "
                 "Use LockClient.from_url() instead. For Sentinel or Cluster, pass a "
                 "redis+sentinel:// or redis+cluster:// URL."
             )
         if self._url is None:  # The client uses an in-process fakeredis server.
             return None
-        factory = copy.copy(self)
-        factory.recreate_resources()
-        return factory
+        return copy.copy(self)
 
     def recreate_resources(self) -> None:
         # Replace the redis-py client only if this factory created it, not if the user supplied it.
@@ -180,18 +176,15 @@ class RedisFactory(BackendFactory):
         self._closes_supplied_client = True
 
     def detach_inherited_resources(self) -> object:
-        parent_client = self.redis
-        self._is_inherited = self._client_factory is None
+        # The connections of a client that the user supplied belong to the parent process.
+        parent_client, self._closes_supplied_client = self.redis, False
         self.recreate_resources()
         return parent_client
 
     async def aclose(self) -> None:
         if self._client_factory is not None:
-            redis, self.redis = self.redis, self._client_factory()
-            await close_client(redis)
-        # A forked process must not close a client that the user supplied before the fork, because
-        # that client's connections belong to the parent process.
-        elif self._closes_supplied_client and not self._is_inherited:
+            self.recreate_resources()  # An unnamed memory:// server starts empty again.
+        elif self._closes_supplied_client:
             await close_client(self.redis)
 
 
@@ -346,7 +339,7 @@ def _create_memory_client(server_name: str) -> Redis:
 
 
 def validate_client(redis: object) -> Redis | RedisCluster:
-    """Check that `redis` is an asyncio client that allows at least 2 connections, and return it."""
+    """Check that `redis` is an asyncio client, and return it."""
     if isinstance(redis, BlockingRedis | BlockingRedisCluster):
         raise TypeError(
             "LockClient requires a redis.asyncio.Redis or RedisCluster; got a blocking client "
@@ -363,15 +356,9 @@ def validate_client(redis: object) -> Redis | RedisCluster:
         )
     if isinstance(redis, RedisCluster):
         check_cluster_support()
-        max_connections = redis.get_connection_kwargs().get("max_connections")
     else:
         check_redis_py_internals()
-        max_connections = redis.connection_pool.max_connections
-    if max_connections is not None and max_connections < 2:
-        raise ValueError(
-            "LockClient requires a pool of at least 2 connections, one for requests and one for "
-            "notifications; got max_connections=1"
-        )
+    check_client_internals(redis)
     return redis
 
 
@@ -395,33 +382,12 @@ def make_router_factory(
     }
     if isinstance(redis, RedisCluster):
         return functools.partial(ClusterRouter, redis, **timeouts)
-    router_class: type[PrimaryRouter] = PrimaryRouter
+    pool = redis.connection_pool
     if uses_sentinel(redis):
         router_class = MajoritySentinelRouter if needs_majority else SentinelRouter
-    return functools.partial(router_class, redis.connection_pool, **timeouts)
-
-
-def copy_with_new_pool(redis: Redis | RedisCluster) -> Redis:
-    """Return a client with the same server and options, but a new connection pool.
-
-    Raises:
-        RuntimeError: The client is a cluster or Sentinel client, which cannot be copied.
-    """
-    if isinstance(redis, RedisCluster) or isinstance(redis.connection_pool, SentinelConnectionPool):
-        raise RuntimeError(
-            "A Redis Cluster or Sentinel client cannot be used after a fork. Create a new "
-            "redis-py client and a new LockClient in the child process."
-        )
-    pool = redis.connection_pool
-    # Use `__class__` instead of `type()`. A tracing library may have wrapped the client or the pool
-    # in a proxy object, and `type()` would return the class of the proxy.
-    return redis.__class__(
-        connection_pool=pool.__class__(
-            connection_class=pool.connection_class,
-            max_connections=pool.max_connections,
-            **pool.connection_kwargs,
-        )
-    )
+        return functools.partial(router_class, cast(SentinelConnectionPool, pool), **timeouts)
+    source = Connector(pool).open
+    return functools.partial(PrimaryRouter, source, uses_tls=has_tls_enabled(pool), **timeouts)
 
 
 def _format_address(options: dict[str, Any]) -> str:

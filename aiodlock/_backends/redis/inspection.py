@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
+from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from redis import client as redis_client
-from redis.asyncio import Redis, RedisCluster
 from redis.exceptions import ResponseError
 
 from ..._core import tokens
@@ -19,15 +17,16 @@ from ..._core.errors import NoMajorityError, TransientError
 from ..._core.records import HolderRecord, LockSnapshot, NameListing, ResultRecord, WaiterRecord
 from ..listing import build_name_listing, filter_names, get_literal_prefix
 from .connection.protocol import (
+    ConnectionSource,
     LuaScript,
+    RedisConnection,
     SimpleScriptCall,
     decode_text,
-    has_tls_enabled,
+    pack_command,
     parse_pttl,
     translate_connect_error,
 )
-from .connection.router import CLUSTER_NODE_MESSAGE
-from .connection.sentinel import execute_on_primary, uses_sentinel
+from .connection.router import CLUSTER_NODE_MESSAGE, ConnectionRouter
 from .keys import LockKeys, build_keys, escape_glob, parse_lock_name
 from .url import RedisUrl
 
@@ -161,25 +160,29 @@ def describe_node_status(vote: LockSnapshot | Exception) -> str:
 
 @dataclass(frozen=True, slots=True)
 class RedisServer:
-    """The connection details of a server or cluster, for listing locks and diagnostics.
+    """The connection details of a server or cluster, for diagnostics.
 
     Attributes:
         label: The address to show in errors, without credentials.
-        client: The redis-py client.
         url: The URL that the client was created from, or None if the user supplied the client.
     """
 
     label: str
-    client: Redis | RedisCluster = field(repr=False)
     url: RedisUrl | None = field(repr=False)
 
 
 async def scan_names(
-    servers: Sequence[RedisServer], prefix: str, pattern: str, *, limit: int, timeout: float
+    servers: Mapping[str, ConnectionRouter],
+    prefix: str,
+    pattern: str,
+    *,
+    limit: int,
+    timeout: float,
 ) -> NameListing:
     """List the locks that match `pattern` on any of the servers.
 
-    `timeout` is the time limit in seconds for each request, not for the whole scan.
+    `servers` maps each server's label to its router. `timeout` is the time limit in seconds for
+    each request, not for the whole scan.
 
     Raises:
         TransientError: At least half of `servers` could not be scanned.
@@ -187,16 +190,16 @@ async def scan_names(
     """
     scan = _NameScan(prefix, pattern, limit, timeout)
     node_errors: dict[str, str] = {}
-    server_errors = {server.label: "" for server in servers}
-    for server in servers:
-        errors = await scan.scan_server(server)
+    server_errors = dict.fromkeys(servers, "")
+    for label, router in servers.items():
+        errors = await scan.scan_server(label, router)
         node_errors |= {node: error for node, error in errors.items() if error}
         # The scan of a cluster fails only if it failed on every primary.
         if all(errors.values()):
-            server_errors[server.label] = "; ".join(errors.values())
+            server_errors[label] = "; ".join(errors.values())
         if 2 * sum(map(bool, server_errors.values())) >= len(server_errors):
             if len(servers) == 1:
-                raise TransientError(server_errors[server.label])
+                raise TransientError(server_errors[label])
             raise NoMajorityError("unreachable", server_errors)
     return build_name_listing(scan.names, pattern, limit, node_errors)
 
@@ -221,63 +224,66 @@ class _NameScan:
     timeout: float
     names: set[str] = field(default_factory=set)
 
-    async def scan_server(self, server: RedisServer) -> dict[str, str]:
+    async def scan_server(self, label: str, router: ConnectionRouter) -> dict[str, str]:
         """Scan a server, or each primary of a cluster, and add the lock names to `self.names`.
 
         Returns:
             A dict that maps each node to its error message, or to "" if its scan succeeded.
         """
-        nodes: dict[str, Any] = {server.label: server.client}
-        if isinstance(server.client, RedisCluster):
+        try:
+            primaries = await router.list_primaries(self.timeout)
+        except Exception as error:
+            return {label: _describe_or_raise_scan_error(error, router)}
+        errors = {}
+        for node, source in primaries.items():
+            errors[node or label] = ""
             try:
-                async with asyncio.timeout(self.timeout):
-                    await server.client.initialize()
+                await self._scan_node(source, router)
             except Exception as error:
-                return {server.label: _describe_or_raise_scan_error(error, server)}
-            nodes = {primary.name: primary for primary in server.client.get_primaries()}
-        errors = dict.fromkeys(nodes, "")
-        for label, node in nodes.items():
-            try:
-                await self._scan_node(node)
-            except Exception as error:
-                errors[label] = _describe_or_raise_scan_error(error, server)
+                errors[node or label] = _describe_or_raise_scan_error(error, router)
         return errors
 
-    async def _scan_node(self, node: Any) -> None:
-        execute = node.execute_command
-        if uses_sentinel(node):
-            execute = functools.partial(execute_on_primary, node)
-        elif isinstance(node, Redis):
-            async with asyncio.timeout(self.timeout):
-                await _check_has_all_keys(node)
-        glob, cursor = build_scan_pattern(self.prefix, self.pattern), 0
-        while len(self.names) <= self.limit:
-            command = ("SCAN", cursor, "MATCH", glob, "COUNT", _SCAN_COUNT)
-            async with asyncio.timeout(self.timeout):
-                reply = await execute(*command, **{redis_client.NEVER_DECODE: True})
-            names = (parse_lock_name(decode_text(key), self.prefix) for key in reply[1])
-            self.names |= filter_names(names, self.pattern)
-            cursor = int(reply[0])
-            if cursor == 0:
-                return
+    async def _scan_node(self, source: ConnectionSource, router: ConnectionRouter) -> None:
+        async with asyncio.timeout(self.timeout):
+            connection = await source()
+        async with aclosing(connection):
+            if router.has_one_primary:
+                await self._check_has_all_keys(connection)
+            glob, cursor = build_scan_pattern(self.prefix, self.pattern), "0"
+            while len(self.names) <= self.limit:
+                command = ("SCAN", cursor, "MATCH", glob, "COUNT", str(_SCAN_COUNT))
+                reply = await self._execute(connection, *command)
+                names = (parse_lock_name(decode_text(key), self.prefix) for key in reply[1])
+                self.names |= filter_names(names, self.pattern)
+                cursor = decode_text(reply[0])
+                if cursor == "0":
+                    break
+            await router.verify_primary(connection)
+
+    async def _check_has_all_keys(self, connection: RedisConnection) -> None:
+        """Raise `TransientError` if the server is one of several primaries in a cluster.
+
+        A scan of that server would succeed, but would miss the locks on the other primaries.
+        """
+        try:
+            slot_ranges = await self._execute(connection, "CLUSTER", "SLOTS")
+        except ResponseError:
+            return  # The server is not a cluster node, or the user may not run this command.
+        if len({tuple(primary[:2]) for _, _, primary, *_ in slot_ranges}) > 1:
+            raise TransientError(CLUSTER_NODE_MESSAGE)
+
+    async def _execute(self, connection: RedisConnection, *command: str) -> Any:
+        async with asyncio.timeout(self.timeout):
+            await connection.send(pack_command(*command))
+            reply = await connection.read()
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
 
 
-async def _check_has_all_keys(redis: Any) -> None:
-    """Raise `TransientError` if the server is one of several primaries in a cluster.
-
-    A scan of that server would succeed, but would miss the locks on the other primaries.
-    """
-    try:
-        slot_ranges = await redis.execute_command("CLUSTER", "SLOTS")
-    except ResponseError:
-        return  # The server is not a cluster node, or the user may not run this command.
-    if len({tuple(primary[:2]) for _, _, primary, *_ in slot_ranges}) > 1:
-        raise TransientError(CLUSTER_NODE_MESSAGE)
-
-
-def _describe_or_raise_scan_error(error: Exception, server: RedisServer) -> str:
+def _describe_or_raise_scan_error(error: Exception, router: ConnectionRouter) -> str:
     """Return the message of `error` if it is transient. Otherwise, raise it as a `LockError`."""
-    translated = translate_connect_error(error, "a lock", uses_tls=has_tls_enabled(server.client))
+    translated = translate_connect_error(error, "a lock", uses_tls=router.uses_tls)
     if isinstance(translated, TransientError):
         return str(translated)
     raise translated from error

@@ -494,7 +494,7 @@ async def test_acquire_abandoned_before_connecting_is_never_sent(nodes: QuorumNo
             pass
         nodes.proxies[4].heal()
         await wait_until(
-            lambda: get_quorum_backend(locks)._nodes[4]._router.get_multiplexer(KEY) is not None
+            lambda: get_quorum_backend(locks)._nodes[4].router.get_multiplexer(KEY) is not None
         )
         await asyncio.sleep(0.1)
         assert await nodes.admins[4].keys() == []

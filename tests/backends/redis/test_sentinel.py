@@ -202,14 +202,11 @@ async def test_unknown_service_name_is_reported_in_the_error(
         assert "MasterNotFound" in type(error.value.__cause__).__name__
 
 
-async def test_sentinel_client_raises_in_forked_child(
+async def test_sentinel_client_works_in_forked_child(
     deployment: SentinelDeployment,
 ) -> None:
-    """The child cannot use the parent's connections to the Sentinels."""
-    child, parent = await forking.run_fork_program("sentinel", deployment.sentinels)
-    assert child.startswith("child: RuntimeError: ")
-    assert "cannot be used after a fork" in child
-    assert parent == "parent: held"
+    output = await forking.run_fork_program("sentinel", deployment.sentinels)
+    assert output == ["child: held", "parent: held"]
 
 
 async def test_planned_failover_moves_every_api_to_the_new_primary(

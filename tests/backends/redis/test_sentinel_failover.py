@@ -221,7 +221,7 @@ async def test_fence_rejects_late_reply_from_old_primary(deployment: SentinelDep
         await fence.claim_once("after")
 
 
-async def test_late_extension_on_borrowed_connection_is_rejected(
+async def test_late_extension_on_separate_connection_is_rejected(
     deployment: SentinelDeployment,
 ) -> None:
     proxy = await deployment.stack.enter_async_context(ChaosProxy(deployment.old.port))

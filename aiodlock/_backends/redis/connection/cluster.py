@@ -6,48 +6,33 @@ import asyncio
 import functools
 from collections.abc import Callable
 
-from redis.asyncio import Connection, RedisCluster
+from redis.asyncio import RedisCluster
 from redis.asyncio.cluster import ClusterNode
 from redis.exceptions import AskError, AuthenticationError, MovedError, RedisClusterException
 
 from ...._core.errors import TransientError
 from ...._core.tasks import cancel_and_wait, create_shared_task
-from ..compat import list_idle_connections
+from ..compat import copy_cluster_client, list_idle_connections
 from .multiplexer import Multiplexer
 from .protocol import (
     AUTH_ERRORS,
     CLIENT_ERRORS,
-    BorrowedConnection,
     ConnectionSource,
+    Connector,
+    RedisConnection,
     describe_error,
     has_tls_enabled,
     make_timeout_error,
-    reload_tls_files,
 )
 from .router import PrimaryRouter
-
-
-class ClusterConnectionSource:
-    """Adapts a redis-py `ClusterNode` to the `ConnectionSource` interface."""
-
-    def __init__(self, node: ClusterNode) -> None:
-        self._node = node
-
-    def get_available_connection(self) -> Connection:
-        return self._node.acquire_connection()
-
-    async def ensure_connection(self, connection: Connection) -> None:
-        await connection.connect()  # type: ignore[no-untyped-call]
-
-    async def release(self, connection: Connection) -> None:
-        self._node.release(connection)
 
 
 class ClusterRouter:
     """Routes each request to the cluster node that serves the hash slot of its key.
 
     The router uses redis-py's map of slots to nodes, and refreshes the map when it may be out of
-    date.
+    date. The map belongs to a private copy of the client, because redis-py loads it through the
+    client's pools, which the application may have exhausted.
     """
 
     has_one_primary = False
@@ -63,7 +48,8 @@ class ClusterRouter:
     ) -> None:
         self.connect_timeout = connect_timeout
         self._refresh_timeout = request_timeout
-        self._cluster = cluster
+        self._cluster = copy_cluster_client(cluster)
+        self._connector = Connector(cluster)
         self.uses_tls = has_tls_enabled(cluster)
         self._on_lost = on_lost
         self._request_timeout = request_timeout
@@ -118,7 +104,14 @@ class ClusterRouter:
     async def get_connection_source(self, key: str) -> ConnectionSource:
         self._mark_node_failed(self.get_node_name(key))
         await self._refresh_slots(self._request_timeout / 4)
-        return ClusterConnectionSource(self._get_node_or_raise(key))
+        return self._get_source(self._get_node_or_raise(key))
+
+    async def list_primaries(self, timeout: float) -> dict[str, ConnectionSource]:
+        if self._needs_refresh:
+            error = await self._refresh_slots(timeout)
+            if error is not None and not self._cluster.get_primaries():
+                raise error
+        return {node.name: self._get_source(node) for node in self._cluster.get_primaries()}
 
     async def get_redirect_source(self, error: AskError) -> ConnectionSource:
         manager = self._cluster.nodes_manager
@@ -130,7 +123,7 @@ class ClusterRouter:
             raise TransientError(
                 f"the cluster redirected the request to an unknown node ({error.host}:{error.port})"
             )
-        return ClusterConnectionSource(node)
+        return self._get_source(node)
 
     def report_node_failure(self, key: str) -> None:
         # Refresh the slot map now instead of waiting for a redirect. A primary that is cut off from
@@ -140,24 +133,28 @@ class ClusterRouter:
         if not self._is_closed:
             self._start_refresh()
 
-    async def verify_primary(self, borrowed: BorrowedConnection) -> None:
+    async def verify_primary(self, connection: RedisConnection) -> None:
         """Do nothing, because a former primary rejects requests with MOVED or CLUSTERDOWN."""
 
     async def get_pubsub_source(self, timeout: float, node_name: str = "") -> ConnectionSource:
         if node_name:
             if (node := self._cluster.get_node(node_name=node_name)) is None:
                 raise TransientError(f"the node {node_name} has left the cluster")
-            return ClusterConnectionSource(node)
+            return self._get_source(node)
         primaries = self._cluster.get_primaries()
         if not primaries:
             raise TransientError("the client has not discovered any cluster primaries yet")
-        return ClusterConnectionSource(self._cluster.get_random_primary_node())
+        return self._get_source(self._cluster.get_random_primary_node())
 
     async def aclose(self) -> None:
         self._is_closed = True
         await cancel_and_wait(self._refresh_task)
         for primary in self._primaries.values():
             await primary.aclose()
+        await self._cluster.aclose()
+
+    def _get_source(self, node: ClusterNode) -> ConnectionSource:
+        return functools.partial(self._connector.open, (node.host, int(node.port)))
 
     def _find_node(self, key: str) -> ClusterNode | None:
         try:
@@ -178,7 +175,11 @@ class ClusterRouter:
         if node.name not in self._primaries:
             on_lost = functools.partial(self._on_connection_lost, node.name)
             self._primaries[node.name] = PrimaryRouter(
-                ClusterConnectionSource(node), on_lost, self._request_timeout, self.connect_timeout
+                self._get_source(node),
+                on_lost,
+                self._request_timeout,
+                self.connect_timeout,
+                uses_tls=self.uses_tls,
             )
         return self._primaries[node.name]
 
@@ -202,6 +203,8 @@ class ClusterRouter:
 
         If a refresh is already running, wait for it instead of starting another.
         """
+        if self._is_closed:
+            return TransientError("the client was closed")
         refresh_task = self._start_refresh()
         await asyncio.wait((refresh_task,), timeout=timeout)
         if not refresh_task.done() or refresh_task.cancelled():
@@ -249,7 +252,8 @@ class ClusterRouter:
     async def _load_slots(self, *, has_map: bool) -> None:
         manager = self._cluster.nodes_manager
         for node in (*manager.startup_nodes.values(), *self._cluster.get_nodes()):
-            reload_tls_files(list_idle_connections(node))
+            for connection in list_idle_connections(node):
+                self._connector.share_tls_context(connection)
         await self._cluster.initialize()
         if has_map or not self._cluster.get_primaries():
             await manager.initialize(last_failed_node_name=self._last_failed_node)

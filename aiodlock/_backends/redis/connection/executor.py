@@ -1,8 +1,8 @@
 """Run Lua scripts, handling retries, cluster redirects and unresponsive connections.
 
 Calls normally share one connection per server, which a `Multiplexer` manages. If that connection is
-unresponsive, a call can be sent again on a separate connection that is borrowed from the pool. This
-duplicate is called a hedged request.
+unresponsive, a call can be sent again on a separate connection. This duplicate is called a hedged
+request.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from ...._core.tasks import BackgroundTasks
 from .multiplexer import Multiplexer
 from .protocol import (
     CLIENT_ERRORS,
-    BorrowedConnection,
     LuaScript,
+    RedisConnection,
     RequestEncoder,
     ScriptCall,
     SimpleScriptCall,
@@ -43,9 +43,9 @@ from .protocol import (
 from .router import ConnectionRouter
 
 _RETRY_DELAY_S: Final = 0.05
-# The maximum number of calls that may wait to borrow a connection from redis-py's pool. The calls
-# are served one at a time, so any further calls would probably time out before their turn.
-_MAX_BORROWERS: Final = 100
+# The maximum number of calls that may wait for a separate connection. The calls are served one at a
+# time, so any further calls would probably time out before their turn.
+_MAX_SEPARATE_CALLS: Final = 100
 _SKIPPED_ERROR: Final = TransientError("the request is no longer needed")
 # The permission check is always sent with EVAL, to verify that the Redis user may run that command.
 # Other scripts normally use EVALSHA, but they need EVAL whenever the server has lost its script
@@ -64,7 +64,7 @@ class ScriptExecutor:
     """Sends each script call over the shared connection to the server that has its key.
 
     If the shared connection is unresponsive, or a cluster node redirects the call, the executor
-    borrows a separate connection from the pool instead.
+    opens a separate connection instead.
 
     Args:
         probe_once: The executor checks the Redis user's permissions before it first acquires a lock
@@ -92,10 +92,10 @@ class ScriptExecutor:
         self._probes: dict[str, asyncio.Task[object]] = {}
         # For each node, the latest error that occurred while checking the Redis user's permissions.
         self._probe_errors: dict[str, TransientError] = {}
-        # Ensures that the executor borrows only one connection from the pool at a time, because the
-        # pool may have few free connections.
-        self._borrow_mutex = asyncio.Lock()
-        self._borrower_count = 0
+        # Open one separate connection at a time. A connection often seems unresponsive because the
+        # server is overloaded, and a burst of logins from every client would make that worse.
+        self._separate_mutex = asyncio.Lock()
+        self._separate_call_count = 0
         self.encoders: Mapping[LuaScript, RequestEncoder] = {}
         """Custom request encoders, by script. Scripts that are not listed use the default one."""
 
@@ -193,13 +193,13 @@ class ScriptExecutor:
         """Try `call` on a separate connection, using at most half of the remaining time.
 
         This method is used when the shared connection (`multiplexer`) seems unresponsive. Return
-        None if the call gets no reply or cannot be sent, for example because the pool has no spare
-        connection. The caller then tries the shared connection, in case it is slow but still works.
+        None if the call gets no reply or cannot be sent. The caller then tries the shared
+        connection, in case it is slow but still works.
         """
-        if not call.can_hedge or self._borrower_count >= _MAX_BORROWERS:
+        if not call.can_hedge or self._separate_call_count >= _MAX_SEPARATE_CALLS:
             return None
         halfway = (self._loop.time() + deadline) / 2
-        reply = await self._execute_on_borrowed_connection(
+        reply = await self._execute_on_separate_connection(
             call, halfway, should_skip=lambda: not multiplexer.is_suspect
         )
         is_reply = not isinstance(reply, Exception) or isinstance(reply, ResponseError)
@@ -261,14 +261,14 @@ class ScriptExecutor:
         return None
 
     def _start_hedged_request(self, call: ScriptCall) -> None:
-        if self._borrower_count < _MAX_BORROWERS:
+        if self._separate_call_count < _MAX_SEPARATE_CALLS:
             self._background.start(
                 self._run_hedged_request(call), "resending a request for", call.name
             )
 
     async def _run_hedged_request(self, call: ScriptCall) -> None:
         """Send `call` again on a separate connection, unless the original gets its reply first."""
-        reply = await self._execute_on_borrowed_connection(
+        reply = await self._execute_on_separate_connection(
             call, call.deadline, should_skip=lambda: not call.is_awaited
         )
         if isinstance(reply, Exception):
@@ -278,7 +278,7 @@ class ScriptExecutor:
         else:
             call.fallback = reply
 
-    async def _execute_on_borrowed_connection(
+    async def _execute_on_separate_connection(
         self,
         call: ScriptCall,
         deadline: float,
@@ -286,12 +286,12 @@ class ScriptExecutor:
         redirect: AskError | None = None,
         should_skip: Callable[[], bool] = lambda: False,
     ) -> Any:
-        """Send `call` once on a connection from the pool, and return the reply or the error.
+        """Send `call` once on a new connection, and return the reply or the error.
 
         The request goes to the primary that owns `call.key`, unless `redirect` names another node.
         """
         router = self._router
-        self._borrower_count += 1
+        self._separate_call_count += 1
         try:
             async with asyncio.timeout_at(deadline):
                 source = await (
@@ -299,24 +299,24 @@ class ScriptExecutor:
                     if redirect
                     else router.get_connection_source(call.key)
                 )
-            async with asyncio.timeout_at(deadline), self._borrow_mutex:
+            async with asyncio.timeout_at(deadline), self._separate_mutex:
                 if should_skip():
                     return _SKIPPED_ERROR
-                borrowed = await BorrowedConnection.from_source(source)
+                connection = await source()
                 try:
                     # Check again just before sending, because the caller may have been cancelled
                     # while the connection was being opened.
                     return (
                         _SKIPPED_ERROR
                         if should_skip()
-                        else await _execute_on_connection(call, borrowed, redirect, router)
+                        else await _execute_on_connection(call, connection, redirect, router)
                     )
                 finally:
-                    await borrowed.release()
+                    await connection.aclose()
         except (TransientError, *CLIENT_ERRORS) as error:
             return error
         finally:
-            self._borrower_count -= 1
+            self._separate_call_count -= 1
 
     async def _handle_error_reply(self, call: ScriptCall, reply: Exception, deadline: float) -> Any:
         """Handle an error reply, and return the call's result if the error is recoverable.
@@ -327,7 +327,7 @@ class ScriptExecutor:
         as an aiodlock exception.
         """
         if isinstance(reply, AskError):
-            redirected_reply = await self._execute_on_borrowed_connection(
+            redirected_reply = await self._execute_on_separate_connection(
                 call, deadline, redirect=reply
             )
             if not isinstance(redirected_reply, Exception):
@@ -347,23 +347,25 @@ class ScriptExecutor:
 
 async def _execute_on_connection(
     call: ScriptCall,
-    borrowed: BorrowedConnection,
+    connection: RedisConnection,
     redirect: AskError | None,
     router: ConnectionRouter,
 ) -> Any:
-    """Send `call` on a borrowed connection, and return the reply.
+    """Send `call` on a separate connection, and return the reply.
 
     If the call follows a Redis Cluster ASK redirect, send the ASKING command first.
     """
     asking = pack_command("ASKING") if redirect and not isinstance(redirect, MovedError) else b""
 
     async def exchange(*, use_eval: bool) -> Any:
-        await borrowed.send(asking + call.encode_request(borrowed.connection_id, use_eval=use_eval))
+        await connection.send(
+            asking + call.encode_request(connection.connection_id, use_eval=use_eval)
+        )
         if asking:
-            await borrowed.read()
-        return await borrowed.read()
+            await connection.read()
+        return await connection.read()
 
-    call.on_sent(borrowed.connection_id)
+    call.on_sent(connection.connection_id)
     reply = await exchange(use_eval=False)
     if isinstance(reply, NoScriptError):
         reply = await exchange(use_eval=True)
@@ -371,6 +373,6 @@ async def _execute_on_connection(
         type(reply) is list and call.is_valid_reply(reply)
     ):
         return call.make_invalid_reply_error(reply)
-    await router.verify_primary(borrowed)
-    call.on_reply(borrowed.connection_id, reply)
+    await router.verify_primary(connection)
+    call.on_reply(connection.connection_id, reply)
     return reply

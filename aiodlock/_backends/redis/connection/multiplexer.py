@@ -25,7 +25,7 @@ from redis.exceptions import AuthenticationError, NoScriptError, ReadOnlyError
 
 from ...._core.errors import TransientError
 from ...._core.tasks import cancel_and_wait
-from .protocol import BorrowedConnection, LuaScript, ScriptCall, is_error_reply
+from .protocol import LuaScript, RedisConnection, ScriptCall, is_error_reply
 from .transport import StreamTransport, get_raw_transport
 
 # If a timer is late by more than this, assume that the event loop was blocked.
@@ -48,11 +48,11 @@ class Multiplexer(asyncio.Protocol):
 
     def __init__(
         self,
-        borrowed: BorrowedConnection,
+        connection: RedisConnection,
         request_timeout: float,
         on_lost: Callable[[Multiplexer], None],
     ) -> None:
-        self.connection_id = borrowed.connection_id
+        self.connection_id = connection.connection_id
         self.has_replied = False
         # The error that closed the connection, if the cause was an error reply or a malformed
         # reply.
@@ -62,7 +62,7 @@ class Multiplexer(asyncio.Protocol):
         # True if the connection may be dead: a request has waited too long, and the server has not
         # replied to anything since that request was sent.
         self.is_suspect = False
-        self._borrowed = borrowed
+        self._connection = connection
         self._request_timeout = request_timeout
         self._on_lost = on_lost
         self._loop = asyncio.get_running_loop()
@@ -81,8 +81,8 @@ class Multiplexer(asyncio.Protocol):
         # class, `check_redis_py_internals` can then report a clear error instead of an ImportError.
         parser = redis_connection.BaseParser  # type: ignore[attr-defined]
         self._reader = hiredis.Reader(replyError=parser.parse_error, notEnoughData=_NOT_ENOUGH_DATA)
-        self._transport = get_raw_transport(borrowed.connection) or StreamTransport(
-            borrowed, self._on_replies, self.abort
+        self._transport = get_raw_transport(connection.driver) or StreamTransport(
+            connection, self._on_replies, self.abort
         )
         if not isinstance(self._transport, StreamTransport):
             self._original_protocol = self._transport.get_protocol()
@@ -173,7 +173,7 @@ class Multiplexer(asyncio.Protocol):
     async def _close(self) -> None:
         if isinstance(self._transport, StreamTransport):
             await cancel_and_wait(*self._transport.tasks)
-        await self._borrowed.release()
+        await self._connection.aclose()
 
     # asyncio.Protocol callbacks.
 

@@ -1,4 +1,4 @@
-"""Borrow connections from a pool, encode script calls, and translate Redis errors."""
+"""Open connections, encode script calls, and translate Redis errors."""
 
 from __future__ import annotations
 
@@ -9,16 +9,13 @@ import hashlib
 import itertools
 import logging
 import re
-import weakref
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from importlib import resources
-from typing import Any, Final, Protocol, Self
+from typing import Any, Final, Self
 
-from redis.asyncio import Connection, SSLConnection
+from redis.asyncio import Connection, ConnectionPool, RedisCluster, SSLConnection
 from redis.asyncio.connection import RedisSSLContext
-from redis.asyncio.retry import Retry
-from redis.backoff import NoBackoff
 from redis.exceptions import (
     AuthenticationError,
     AuthorizationError,
@@ -34,7 +31,7 @@ from ...._core.errors import LockError, NotAllowedError, TransientError, WrongLo
 from ...._core.tasks import get_running_loop_or_none
 from ...connecting import get_file_versions
 from ...urls import add_tls_hint
-from ..compat import HAS_ASYNC_CREDENTIALS
+from ..compat import remove_pool_options
 from ..keys import build_counter_pattern, escape_glob
 
 _log = logging.getLogger("aiodlock")
@@ -70,111 +67,136 @@ _SENTINEL_ERROR_PATTERN: Final = re.compile(r"unknown command .(EVAL|SCAN|SELECT
 AUTH_ERRORS: Final = (NoPermissionError, AuthenticationError, AuthorizationError)
 
 
-class ConnectionSource(Protocol):
-    """A provider of connections, such as a redis-py connection pool or cluster node."""
+# Callers enforce their own deadlines, and must know about every copy of a request that is sent.
+# redis-py's timeouts and retries would also more than double the cost of a lock operation. On
+# Python 3.11, its send timeout can swallow a task's cancellation.
+_NO_TIMEOUTS_OR_RETRIES: Final[dict[str, Any]] = {
+    "socket_timeout": None,
+    "socket_connect_timeout": None,
+    "retry": None,
+    "retry_on_timeout": False,
+    "retry_on_error": [],
+    "health_check_interval": 0,
+}
 
-    def get_available_connection(self) -> Connection:
-        """Return an idle connection, which may not be connected. Raise if none is available."""
+HostPort = tuple[str, int]
 
-    async def ensure_connection(self, connection: Connection) -> None:
-        """Connect `connection` if necessary, so that it is ready for a command."""
-
-    async def release(self, connection: Connection) -> None:
-        """Return `connection` to the pool."""
+ConnectionSource = Callable[[], Coroutine[Any, Any, "RedisConnection"]]
+"""A function that opens a connection for lock requests or Pub/Sub, like `Connector.open`."""
 
 
-class BorrowedConnection:
-    """A pooled connection that is reserved for exclusive use until `release` is called.
+class Connector:
+    """Opens connections with the settings of a redis-py pool or cluster, which it only reads."""
 
-    redis-py's socket timeouts and retries are disabled while the connection is borrowed, because
-    callers enforce their own deadlines. These redis-py features would more than double the cost of
-    a lock operation. On Python 3.11, redis-py's send timeout can also swallow a task's
-    cancellation.
-    """
+    def __init__(self, template: ConnectionPool | RedisCluster) -> None:
+        self._template = template
+        self._tls: RedisSSLContext | None = None
+        self._tls_file_versions: list[object] = []
 
-    def __init__(self, source: ConnectionSource) -> None:
-        self._source = source
-        self.connection_id = next(_connection_ids)
-        self.connection = connection = source.get_available_connection()
-        self._saved_timeouts = connection.socket_timeout, connection.socket_connect_timeout
-        self._saved_retry = connection.retry
-        connection.socket_timeout = connection.socket_connect_timeout = None
-        connection.retry = Retry(NoBackoff(), 0)
+    async def open(
+        self, address: HostPort | None = None, *, use_resp2: bool = True
+    ) -> RedisConnection:
+        """Open a connection and log in. The caller must apply a timeout.
 
-    @classmethod
-    async def from_source(cls, source: ConnectionSource) -> BorrowedConnection:
-        """Borrow a connection from `source` and connect it. The caller must apply a timeout.
+        Args:
+            address: The server to connect to. Required for Sentinel's primary and for a cluster.
+            use_resp2: Whether to switch to RESP2, instead of keeping the client's protocol.
 
         Raises:
-            TransientError: User code, such as a credential provider or a custom pool, raised an
-                exception.
+            TransientError: User code, such as a credential provider or a connection class, raised
+                an exception.
             RedisError, OSError: The connection failed.
         """
         try:
-            borrowed = cls(source)
+            opened = RedisConnection(self._create_connection(address))
             try:
-                # Always reconnect, because the code that last used this connection may have
-                # selected another database.
-                await borrowed.disconnect()
-                await borrowed.connect()
-                await borrowed.switch_to_resp2()
+                await opened.connect(address)
+                if use_resp2:
+                    await opened.switch_to_resp2()
             except BaseException:
-                await borrowed.release()
+                await opened.aclose()
                 raise
-            return borrowed
+            return opened
         except CLIENT_ERRORS:
             raise
         except Exception as error:
             raise TransientError(describe_error(error)) from error
 
-    async def connect(self) -> None:
-        """Reload any TLS certificates or keys that have changed, then connect and log in."""
-        reload_tls_files((self.connection,))
+    def share_tls_context(self, connection: Connection) -> None:
+        """Give `connection` the shared TLS context, which is replaced when its files change.
+
+        redis-py creates a context for each connection object and never reloads it. Creating one
+        blocks the event loop while the certificates load, which is too slow for every reconnect.
+        """
+        if isinstance(tls := getattr(connection, "ssl_context", None), RedisSSLContext):
+            versions = get_file_versions((tls.certfile, tls.keyfile, tls.ca_certs))
+            if self._tls is None or versions != self._tls_file_versions:
+                self._tls, self._tls_file_versions = copy.copy(tls), versions
+                if versions:
+                    self._tls.context = None
+            connection.ssl_context = self._tls  # type: ignore[attr-defined]
+
+    def _create_connection(self, address: HostPort | None) -> Connection:
+        options = remove_pool_options(self._template.connection_kwargs) | _NO_TIMEOUTS_OR_RETRIES
+        if address is not None:
+            options["host"], options["port"] = address
+        connection: Connection = _get_connection_class(self._template)(**options)
+        self.share_tls_context(connection)
+        return connection
+
+
+def _get_connection_class(template: Any) -> Any:
+    """Return the connection class of a redis-py pool or cluster."""
+    if isinstance(template, RedisCluster):
+        return template.connection_kwargs["connection_class"]
+    return template.connection_class
+
+
+class RedisConnection:
+    """A redis-py connection that belongs to aiodlock, and is never part of a pool."""
+
+    def __init__(self, driver: Connection) -> None:
+        self.connection_id = next(_connection_ids)
+        self.driver = driver
+
+    @property
+    def is_connected(self) -> bool:
+        return bool(self.driver.is_connected)
+
+    async def connect(self, address: HostPort | None) -> None:
+        """Connect and log in."""
+        connect: Callable[[], Awaitable[None]] = self.driver.connect
+        if address is not None and hasattr(self.driver, "connect_to"):
+            # Sentinel's `connect` would look up the primary again, through the user's pools.
+            connect = functools.partial(self.driver.connect_to, address)
         try:
-            await self._source.ensure_connection(self.connection)
+            await connect()
         except AuthenticationError:
             # A short-lived password from a credential provider may have expired just before it was
             # used. Connect once more, which asks the provider for the password again.
-            if self.connection.credential_provider is None:
+            if self.driver.credential_provider is None:
                 raise
-            await self.disconnect()
-            await self._source.ensure_connection(self.connection)
+            await self.aclose()
+            await connect()
 
-    async def release(self) -> None:
-        """Close the connection and return it to the pool.
-
-        The connection must be closed because replies to earlier requests may still arrive on it.
-
-        If closing or returning the connection fails, the error is logged instead of raised.
-        """
+    async def aclose(self) -> None:
+        """Close the socket, which makes any pending read fail. An error is logged, not raised."""
         if get_running_loop_or_none() is None:
             return  # The task is being garbage-collected after its event loop has closed.
-        connection = self.connection
-        connection.socket_timeout, connection.socket_connect_timeout = self._saved_timeouts
-        connection.retry = self._saved_retry
-        if HAS_ASYNC_CREDENTIALS:
-            # Discard any pending credentials update. Otherwise, redis-py would reopen the
-            # connection just to authenticate with the new credentials.
-            self.connection.set_re_auth_token(None)
-        try:
-            try:
-                await self.disconnect()
-            finally:
-                await self._source.release(self.connection)
-        except Exception as error:
-            _log.warning("Failed to return a connection to the pool: %s", describe_error(error))
-
-    async def disconnect(self) -> None:
-        """Close the socket, which makes any pending read fail."""
         # Abort a TLS connection instead of shutting it down gracefully. A graceful shutdown waits
         # for the server to respond, and leaks the socket if the event loop stops in the meantime.
-        transport = getattr(getattr(self.connection, "_writer", None), "transport", None)
-        if transport and isinstance(self.connection, SSLConnection) and not transport.is_closing():
+        transport = getattr(getattr(self.driver, "_writer", None), "transport", None)
+        if transport and isinstance(self.driver, SSLConnection) and not transport.is_closing():
             transport.abort()
-        await self.connection.disconnect(nowait=True)
+        try:
+            await self.driver.disconnect(nowait=True)
+        except Exception as error:  # A user's connection class can raise any exception.
+            _log.warning("Failed to close a connection: %s", describe_error(error))
 
-    def send(self, packed: bytes) -> Coroutine[Any, Any, None]:
-        return self.connection.send_packed_command((packed,), check_health=False)
+    async def send(self, packed: bytes) -> None:
+        if not self.is_connected:  # redis-py would silently reconnect.
+            raise RedisConnectionError("the connection was closed")
+        await self.driver.send_packed_command((packed,), check_health=False)
 
     async def switch_to_resp2(self) -> None:
         """Switch the connection to the RESP2 protocol, which has no unsolicited push messages.
@@ -186,7 +208,7 @@ class BorrowedConnection:
         The connection cannot simply start in RESP2, because a RESP2 login fails if the client sends
         a password and the server does not require one.
         """
-        if str(self.connection.protocol) != "2":
+        if str(self.driver.protocol) != "2":
             await self.send(pack_command("HELLO", "2"))
             # If a push message arrives during login, redis-py before 6.2 mistakes it for a reply
             # and leaves the real reply unread. Skip such leftover replies until the reply to HELLO
@@ -205,31 +227,11 @@ class BorrowedConnection:
     async def read(self) -> Any:
         """Return the next reply or message. An error reply is returned as an exception object."""
         try:
-            return await self.connection.read_response(
-                disable_decoding=True, disconnect_on_error=False
-            )
+            return await self.driver.read_response(disable_decoding=True, disconnect_on_error=False)
         except RedisError as error:
             if not is_error_reply(error):
                 raise
             return error
-
-
-_tls_file_versions: Final[weakref.WeakKeyDictionary[Connection, list[object]]] = (
-    weakref.WeakKeyDictionary()
-)
-
-
-def reload_tls_files(connections: Iterable[Connection]) -> None:
-    """Make each connection reload its TLS files on its next connect, if the files have changed.
-
-    redis-py caches the TLS context in each connection object, so it would otherwise keep using an
-    old certificate after the certificate is renewed.
-    """
-    for connection in connections:
-        if isinstance(tls := getattr(connection, "ssl_context", None), RedisSSLContext):
-            versions = get_file_versions((tls.certfile, tls.keyfile, tls.ca_certs))
-            if _tls_file_versions.get(connection, []) != versions:
-                _tls_file_versions[connection], tls.context = versions, None
 
 
 def _is_resp2_hello_reply(reply: Any) -> bool:
@@ -594,8 +596,7 @@ def make_timeout_error(subject: str, previous_error: Exception | None) -> Transi
 def has_tls_enabled(source: Any) -> bool:
     """Return whether a redis-py client or pool uses TLS, for its data nodes or its Sentinels."""
     pool = getattr(source, "connection_pool", source)
-    options = getattr(pool, "connection_kwargs", {})
-    connection_class = getattr(pool, "connection_class", options.get("connection_class"))
+    connection_class = _get_connection_class(pool)
     sentinels = getattr(getattr(pool, "sentinel_manager", None), "sentinels", ())
     is_tls = isinstance(connection_class, type) and issubclass(connection_class, SSLConnection)
     return is_tls or any(map(has_tls_enabled, sentinels))

@@ -13,8 +13,8 @@ from ...._core.tasks import cancel_and_wait, create_shared_task
 from ...connecting import open_connection
 from .protocol import (
     CLIENT_ERRORS,
-    BorrowedConnection,
     ConnectionSource,
+    RedisConnection,
     decode_text,
     pack_command,
     translate_error,
@@ -68,7 +68,7 @@ class Subscriber:
         self._task: asyncio.Task[None] | None = None
         self._ping_task: asyncio.Task[None] | None = None
         self._pong: asyncio.Future[None] | None = None
-        self._borrowed: BorrowedConnection | None = None
+        self._connection: RedisConnection | None = None
         self._failure_count = 0
         self._is_closed = False
 
@@ -99,11 +99,11 @@ class Subscriber:
         """
         self.is_current = False
         self._failure_count = min(self._failure_count, _MAX_RESUBSCRIBE_BACKOFF_STEPS)
-        if self._borrowed is not None:
-            await self._borrowed.disconnect()
+        if self._connection is not None:
+            await self._connection.aclose()
 
     async def aclose(self) -> None:
-        """Stop the background tasks and return the connection to the pool."""
+        """Stop the background tasks and close the connection."""
         self._is_closed = True
         await cancel_and_wait(self._ping_task, self._task)
 
@@ -139,9 +139,9 @@ class Subscriber:
         """
         self.is_current = True
         try:
-            self._borrowed = borrowed = await open_connection(
-                self._borrow_connection,
-                BorrowedConnection.release,
+            self._connection = connection = await open_connection(
+                self._open_connection,
+                RedisConnection.aclose,
                 timeout=self._connect_timeout,
                 retry_after=self._request_timeout,
                 retry_interval=self._request_timeout,
@@ -149,10 +149,10 @@ class Subscriber:
             async with asyncio.timeout(self._request_timeout):
                 if not self.is_current:
                     raise TransientError("the connection was lost before the client subscribed")
-                await self._subscribe(borrowed)
+                await self._subscribe(connection)
             self.is_subscribed = True
             self._on_subscribed()
-            await self._listen(borrowed)
+            await self._listen(connection)
         # Catch every exception, because a malformed reply from a faulty proxy can raise any type.
         except Exception as error:
             return self.is_subscribed or not self.is_current, error
@@ -161,22 +161,23 @@ class Subscriber:
             # A PING on this connection may still be unanswered. Cancel its timeout. Otherwise, the
             # timeout could fire after we have reconnected, and it would close the new connection.
             self._stop_waiting_for_pong()
-            if self._borrowed is not None:
-                borrowed, self._borrowed = self._borrowed, None
-                await borrowed.release()
+            if self._connection is not None:
+                connection, self._connection = self._connection, None
+                await connection.aclose()
 
-    async def _borrow_connection(self) -> BorrowedConnection:
-        return await BorrowedConnection.from_source(await self._get_source(self._connect_timeout))
+    async def _open_connection(self) -> RedisConnection:
+        source = await self._get_source(self._connect_timeout)
+        return await source()
 
-    async def _subscribe(self, borrowed: BorrowedConnection) -> None:
-        await borrowed.send(pack_command("SUBSCRIBE", self._channel))
-        if isinstance(reply := await borrowed.read(), Exception):
+    async def _subscribe(self, connection: RedisConnection) -> None:
+        await connection.send(pack_command("SUBSCRIBE", self._channel))
+        if isinstance(reply := await connection.read(), Exception):
             raise TransientError(str(translate_error(reply, self._channel))) from reply
 
-    async def _listen(self, borrowed: BorrowedConnection) -> NoReturn:
+    async def _listen(self, connection: RedisConnection) -> NoReturn:
         while True:
             for _ in range(_MAX_MESSAGES_PER_ITERATION):
-                self._handle_reply(await borrowed.read())
+                self._handle_reply(await connection.read())
             await asyncio.sleep(0)
 
     def _deliver(self, message: bytes) -> None:
@@ -201,14 +202,12 @@ class Subscriber:
     async def _ping(self, pong: asyncio.Future[None]) -> None:
         try:
             async with asyncio.timeout(self._request_timeout):
-                # Do not send on a connection that was just closed, because redis-py would silently
-                # reconnect.
-                if self._borrowed is not None and self._borrowed.connection.is_connected:
-                    await self._borrowed.send(pack_command("PING"))
+                if self._connection is not None:
+                    await self._connection.send(pack_command("PING"))
                 await pong
         except CLIENT_ERRORS:
-            if self._borrowed is not None and self._borrowed.connection.is_connected:
+            if self._connection is not None and self._connection.is_connected:
                 _log.warning("The Pub/Sub connection is unresponsive; resubscribing")
-                await self._borrowed.disconnect()
+                await self._connection.aclose()
         finally:
             self._pong = None

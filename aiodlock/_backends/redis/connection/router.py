@@ -15,9 +15,8 @@ from ...connecting import open_connection
 from .multiplexer import Multiplexer
 from .protocol import (
     CLIENT_ERRORS,
-    BorrowedConnection,
     ConnectionSource,
-    has_tls_enabled,
+    RedisConnection,
     make_timeout_error,
 )
 
@@ -72,14 +71,17 @@ class ConnectionRouter(Protocol):
         This is used when the shared connection to that server is unresponsive.
         """
 
+    async def list_primaries(self, timeout: float) -> dict[str, ConnectionSource]:
+        """Return a source of connections for each primary, by node name."""
+
     async def get_redirect_source(self, error: AskError) -> ConnectionSource:
         """Return a source of connections to the target node of a MOVED or ASK redirect."""
 
     def report_node_failure(self, key: str) -> None:
         """Report a CLUSTERDOWN error from the node for `key`. This triggers a slot map refresh."""
 
-    async def verify_primary(self, borrowed: BorrowedConnection) -> None:
-        """Raise redis-py's `ConnectionError` if `borrowed` no longer leads to the primary."""
+    async def verify_primary(self, connection: RedisConnection) -> None:
+        """Raise redis-py's `ConnectionError` if `connection` no longer leads to the primary."""
 
     async def get_pubsub_source(self, timeout: float, node_name: str = "") -> ConnectionSource:
         """Return the `ConnectionSource` from which to get a Pub/Sub connection.
@@ -93,7 +95,7 @@ class ConnectionRouter(Protocol):
         """
 
     async def aclose(self) -> None:
-        """Stop the background tasks and return all connections to their pools."""
+        """Stop the background tasks and close all connections."""
 
 
 class PrimaryRouter:
@@ -110,11 +112,13 @@ class PrimaryRouter:
         on_lost: Callable[[], None],
         request_timeout: float,
         connect_timeout: float,
+        *,
+        uses_tls: bool,
     ) -> None:
         self.connect_timeout = connect_timeout
         self._multiplexer: Multiplexer | None = None
         self._source = source
-        self.uses_tls = has_tls_enabled(source)
+        self.uses_tls = uses_tls
         self._request_timeout = request_timeout
         self._on_lost = on_lost
         self._connect_task: asyncio.Task[BaseException | None] | None = None
@@ -160,13 +164,16 @@ class PrimaryRouter:
     async def get_connection_source(self, key: str) -> ConnectionSource:
         return self._source
 
+    async def list_primaries(self, timeout: float) -> dict[str, ConnectionSource]:
+        return {"": self._source}
+
     async def get_redirect_source(self, error: AskError) -> ConnectionSource:
         raise TransientError(CLUSTER_NODE_MESSAGE) from error
 
     def report_node_failure(self, key: str) -> None:
         """Do nothing: there is no other server to route to."""
 
-    async def verify_primary(self, borrowed: BorrowedConnection) -> None:
+    async def verify_primary(self, connection: RedisConnection) -> None:
         """Do nothing: without Sentinel or a cluster, there is no way to look up the primary."""
 
     async def get_pubsub_source(self, timeout: float, node_name: str = "") -> ConnectionSource:
@@ -198,22 +205,22 @@ class PrimaryRouter:
                         self._failure_count, initial_s=0.01, max_s=_MAX_RECONNECT_DELAY_S
                     )
                 )
-            borrowed = await self._borrow_connection()
+            connection = await self._open_connection()
         except (TransientError, *CLIENT_ERRORS) as error:
             self._failure_count += 1
             self._last_error = error
             return error
         self._last_error = None
-        multiplexer = self._create_multiplexer(borrowed)
+        multiplexer = self._create_multiplexer(connection)
         if multiplexer.close_task is None:
             self._multiplexer = multiplexer
         return None
 
-    def _create_multiplexer(self, borrowed: BorrowedConnection) -> Multiplexer:
-        return Multiplexer(borrowed, self._request_timeout, self._on_multiplexer_lost)
+    def _create_multiplexer(self, connection: RedisConnection) -> Multiplexer:
+        return Multiplexer(connection, self._request_timeout, self._on_multiplexer_lost)
 
-    async def _borrow_connection(self) -> BorrowedConnection:
-        """Borrow a connection from the pool, taking at most `connect_timeout` seconds.
+    async def _open_connection(self) -> RedisConnection:
+        """Open a connection, taking at most `connect_timeout` seconds.
 
         If the first attempt has not finished after a quarter of `request_timeout`, start a second
         attempt alongside it, in case the first attempt's packets were lost.
@@ -224,8 +231,8 @@ class PrimaryRouter:
         hangs. The second attempt gets a different descriptor, so it can connect.
         """
         return await open_connection(
-            lambda: BorrowedConnection.from_source(self._source),
-            BorrowedConnection.release,
+            self._source,
+            RedisConnection.aclose,
             timeout=self.connect_timeout,
             retry_after=self._request_timeout / 4,
             retry_interval=self._request_timeout * 3 / 4,

@@ -21,10 +21,10 @@ import logging
 import math
 import weakref
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from contextvars import Context
-from typing import Any, Final, NamedTuple, TypeGuard, cast
+from typing import Any, Final, NamedTuple, TypeGuard
 
 from redis.asyncio import Connection, Redis, RedisCluster
 from redis.asyncio.sentinel import MasterNotFoundError, Sentinel, SentinelConnectionPool
@@ -34,14 +34,15 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from ...._core import clock
 from ...._core.tasks import cancel_and_wait, create_shared_task
 from ...connecting import DEFAULT_CONNECT_TIMEOUT_S, open_connection
-from ..compat import list_idle_connections, prefer_open_connections
 from .multiplexer import Multiplexer
 from .protocol import (
-    BorrowedConnection,
+    Connector,
+    HostPort,
+    RedisConnection,
     decode_text,
     describe_error,
     has_tls_enabled,
-    reload_tls_files,
+    pack_command,
 )
 from .router import PrimaryRouter
 
@@ -49,7 +50,7 @@ _log = logging.getLogger("aiodlock")
 
 _POLL_INTERVAL_S: Final = 0.5
 _CHECK_TIMEOUT_S: Final = 0.5
-_QUERY_TIMEOUT_S: Final = 2.0
+QUERY_TIMEOUT_S: Final = 2.0
 _TICK_S: Final = 0.02
 # How long the primary's address is trusted after a check with the Sentinels.
 #
@@ -65,10 +66,8 @@ _MAX_CHECK_AGE_S: Final = 1.75
 _REPORT_TTL_S: Final = 60.0
 _PRIMARY_REPLACED_MESSAGE: Final = "the Sentinels reported a new primary"
 
-HostPort = tuple[str, int]
 
-
-class _SentinelReport(NamedTuple):
+class SentinelReport(NamedTuple):
     address: HostPort
     epoch: int
     requested_at: float
@@ -85,7 +84,7 @@ class _SentinelStub(NamedTuple):
 
 
 @asynccontextmanager
-async def _timeout_excluding_loop_stalls(seconds: float) -> AsyncIterator[None]:
+async def timeout_excluding_loop_stalls(seconds: float) -> AsyncIterator[None]:
     """Time out after `seconds`, not counting time during which the event loop was blocked.
 
     While the event loop is blocked, the client cannot read the Sentinels' replies. If an ordinary
@@ -117,10 +116,9 @@ class SentinelMonitor:
     check runs at a time. If a Sentinel replies after the check has ended, the monitor still uses
     the reply. A new check does not query a Sentinel while an earlier query to it is still running.
 
-    A query normally times out after `_QUERY_TIMEOUT_S`. If no primary is known yet, or the previous
-    query to the same Sentinel failed, the monitor probably has to open a connection. In that case,
-    the timeout is `connect_timeout`. If such a query is slow, the monitor repeats it in parallel on
-    another connection.
+    The monitor keeps one connection to each Sentinel. A query on that connection times out after
+    `QUERY_TIMEOUT_S`. If the query has to open a connection, the timeout is `connect_timeout`. If
+    such a query is slow, the monitor repeats it in parallel on another connection.
     """
 
     epoch: int | None = None
@@ -131,15 +129,17 @@ class SentinelMonitor:
     ) -> None:
         self._connect_timeout = connect_timeout
         self.address: HostPort | None = None
-        self.loop = asyncio.get_running_loop()
         self._manager = manager
         self._service = service
         self._checked_at = -math.inf
         self._check_task: asyncio.Task[None] | None = None
         self._queries: dict[Redis, asyncio.Task[None]] = {}
-        self._reports: dict[Redis, _SentinelReport] = {}
+        self._reports: dict[Redis, SentinelReport] = {}
         self._errors: dict[Redis, str] = {}
         self._has_warned = False
+        self._is_closed = False
+        self._connectors: dict[Redis, Connector] = {}
+        self._idle_connections: dict[Redis, RedisConnection] = {}
 
     @property
     def is_connecting(self) -> bool:
@@ -158,8 +158,8 @@ class SentinelMonitor:
         """Return whether `connection` leads to the last known primary."""
         return (connection.host, connection.port) == self.address
 
-    def register_connection(self, connection: Connection) -> None:
-        """Record that `connection` is about to be opened to the last known primary.
+    def register_connection(self, connection: Connection, epoch: int | None) -> None:
+        """Record that `connection` leads to the server that was the primary in `epoch`.
 
         This is a hook for subclasses. The default implementation does nothing.
         """
@@ -167,10 +167,6 @@ class SentinelMonitor:
     def describe_rejection(self) -> str:
         """Return the reason why `is_primary` rejects a connection."""
         return _PRIMARY_REPLACED_MESSAGE
-
-    def mark_stale(self) -> None:
-        """Make the next call to `resolve_primary` query the Sentinels."""
-        self._checked_at = -math.inf
 
     def start_primary_check(self) -> asyncio.Task[None]:
         """Start querying the Sentinels, unless that is already in progress, and return the task.
@@ -210,8 +206,11 @@ class SentinelMonitor:
             raise RedisConnectionError(self.describe_rejection())
 
     async def aclose(self) -> None:
-        """Cancel the task that checks the primary's address, and all pending Sentinel queries."""
+        """Cancel the running check and queries, and close the connections to the Sentinels."""
+        self._is_closed = True
         await cancel_and_wait(self._check_task, *self._queries.values())
+        while self._idle_connections:
+            await self._idle_connections.popitem()[1].aclose()
 
     async def wait_for_first_report(self) -> None:
         """Query the Sentinels, and wait until one has reported a primary or all have failed."""
@@ -224,9 +223,9 @@ class SentinelMonitor:
         started_at = clock.now()
         # If this check times out, the client keeps using the primary's last known address. If no
         # address is known yet, the client cannot connect at all, so give the Sentinels extra time.
-        timeout = _CHECK_TIMEOUT_S + (0 if self.address else _QUERY_TIMEOUT_S)
+        timeout = _CHECK_TIMEOUT_S + (0 if self.address else QUERY_TIMEOUT_S)
         with suppress(TimeoutError):
-            async with _timeout_excluding_loop_stalls(timeout):
+            async with timeout_excluding_loop_stalls(timeout):
                 await self._query_all_until_majority(started_at)
         self._discard_stale_reports(started_at)
         self._checked_at = started_at
@@ -256,23 +255,8 @@ class SentinelMonitor:
         return True
 
     async def _query_sentinel(self, sentinel: Redis) -> None:
-        # The pool may contain a closed connection, left over from an earlier attempt that was
-        # abandoned. Reconnecting would slow this query down, so make the pool return its open
-        # connections first.
-        prefer_open_connections(sentinel.connection_pool)
         try:
-            if self.address is None or sentinel in self._errors:
-                reload_tls_files(list_idle_connections(sentinel.connection_pool))
-                self._reports[sentinel] = await open_connection(
-                    lambda: self._fetch_report(sentinel),
-                    None,
-                    timeout=self._connect_timeout,
-                    retry_after=_QUERY_TIMEOUT_S,
-                    retry_interval=_QUERY_TIMEOUT_S,
-                )
-            else:
-                async with _timeout_excluding_loop_stalls(_QUERY_TIMEOUT_S):
-                    self._reports[sentinel] = await self._fetch_report(sentinel)
+            self._reports[sentinel] = await self._request_report(sentinel)
         except Exception as error:  # A user's credential provider can raise any exception.
             self._errors[sentinel] = describe_error(error)
             if isinstance(error, AuthenticationError):
@@ -282,18 +266,61 @@ class SentinelMonitor:
             self._has_warned = False
             self._choose_primary()
 
-    async def _fetch_report(self, sentinel: Any) -> _SentinelReport:
+    async def _request_report(self, sentinel: Redis) -> SentinelReport:
+        """Query `sentinel` on the connection of the previous query, or else on a new one."""
+        if (connection := self._idle_connections.pop(sentinel, None)) is not None:
+            try:
+                async with timeout_excluding_loop_stalls(QUERY_TIMEOUT_S):
+                    return await self._fetch_report_on(connection, sentinel)
+            except RedisConnectionError:
+                if connection.is_connected:
+                    raise
+                # The Sentinel closed the connection, for example because it has restarted.
+        if sentinel not in self._connectors:
+            self._connectors[sentinel] = Connector(sentinel.connection_pool)
+
+        async def connect_and_fetch() -> SentinelReport:
+            # The client's reply parsers expect the protocol that the client was configured with.
+            connection = await self._connectors[sentinel].open(use_resp2=False)
+            return await self._fetch_report_on(connection, sentinel)
+
+        return await open_connection(
+            connect_and_fetch,
+            None,
+            timeout=self._connect_timeout,
+            retry_after=QUERY_TIMEOUT_S,
+            retry_interval=QUERY_TIMEOUT_S,
+        )
+
+    async def _fetch_report_on(
+        self, connection: RedisConnection, sentinel: Redis
+    ) -> SentinelReport:
+        """Fetch a report, then keep `connection` for the next query or close it."""
+
+        async def execute(*command: str) -> Any:
+            await connection.send(pack_command(*command[0].split(), *command[1:]))
+            return await sentinel.parse_response(connection.driver, command[0])
+
+        try:
+            return await self._fetch_report(execute)
+        finally:
+            # redis-py closes the connection if a query is interrupted, so no reply is left unread.
+            is_reusable = connection.is_connected and not self._is_closed
+            if is_reusable and sentinel not in self._idle_connections:
+                self._idle_connections[sentinel] = connection
+            else:
+                await connection.aclose()
+
+    async def _fetch_report(self, execute: Callable[..., Awaitable[Any]]) -> SentinelReport:
         requested_at = clock.now()
-        state = (await sentinel.sentinel_masters()).get(self._service)
+        state = (await execute("SENTINEL MASTERS")).get(self._service)
         if state is None:
             raise MasterNotFoundError("unknown service name")
         if "failover_in_progress" in state["flags"]:
             # While a Sentinel runs a failover, its SENTINEL MASTERS reply can have the new
             # configuration epoch but still the old primary's address. That would make the old
             # address look up to date, so get the current address with a separate command.
-            host, port = await sentinel.execute_command(
-                "SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._service
-            )
+            host, port = await execute("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._service)
             state |= {"ip": decode_text(host), "port": int(port)}
         # After a failover, the client must stop using the old primary even if the new one is down.
         # redis-py does not return the address of a primary that is marked as down, so the client
@@ -306,7 +333,7 @@ class SentinelMonitor:
         manager: Any = copy.copy(self._manager)
         manager.sentinels = [_SentinelStub({self._service: state})]
         host, port = await manager.discover_master(self._service)
-        return _SentinelReport(
+        return SentinelReport(
             (host, port),
             int(state["config-epoch"]),
             requested_at,
@@ -394,8 +421,8 @@ class MajorityMonitor(SentinelMonitor):
             and super().is_primary(connection)
         )
 
-    def register_connection(self, connection: Connection) -> None:
-        self._connection_epochs[connection] = self.epoch
+    def register_connection(self, connection: Connection, epoch: int | None) -> None:
+        self._connection_epochs[connection] = epoch
 
     def describe_rejection(self) -> str:
         if self.is_fresh_at(self._checked_at):
@@ -441,33 +468,6 @@ class MajorityMonitor(SentinelMonitor):
         """Skip the base class's warning. If no Sentinel responds, `resolve_primary` raises."""
 
 
-class SentinelConnectionSource:
-    """Provides connections to the current primary, taken from a redis-py Sentinel pool."""
-
-    def __init__(self, pool: SentinelConnectionPool, monitor: SentinelMonitor) -> None:
-        self._pool: Any = pool
-        self._monitor = monitor
-
-    def get_available_connection(self) -> Connection:
-        return cast(Connection, self._pool.get_available_connection())
-
-    async def ensure_connection(self, connection: Any) -> None:
-        address = await self._monitor.resolve_primary()
-        self._monitor.register_connection(connection)
-        # If the primary has changed, close the pool's idle connections, as redis-py itself would.
-        if self._pool.master_address != address:
-            self._pool.master_address = address
-            await self._pool.disconnect(inuse_connections=False)
-        if (connection.host, connection.port) != address:
-            await connection.disconnect(nowait=True)
-        if not connection.is_connected:
-            await connection.connect_to(address)
-        await self._pool.ensure_connection(connection)
-
-    async def release(self, connection: Connection) -> None:
-        await self._pool.release(connection)
-
-
 class SentinelMultiplexer(Multiplexer):
     """A shared connection that polls the Sentinels, and closes if they report a new primary.
 
@@ -479,12 +479,12 @@ class SentinelMultiplexer(Multiplexer):
 
     def __init__(
         self,
-        borrowed: BorrowedConnection,
+        connection: RedisConnection,
         request_timeout: float,
         on_lost: Callable[[Multiplexer], None],
         monitor: SentinelMonitor,
     ) -> None:
-        super().__init__(borrowed, request_timeout, on_lost)
+        super().__init__(connection, request_timeout, on_lost)
         self._monitor = monitor
         # Replies that are held back until the Sentinels confirm that this server is still the
         # primary, as (arrival time, replies) pairs.
@@ -513,7 +513,7 @@ class SentinelMultiplexer(Multiplexer):
         self._deliver_withheld_replies()
 
     def _deliver_withheld_replies(self) -> None:
-        if not self._monitor.is_primary(self._borrowed.connection):
+        if not self._monitor.is_primary(self._connection.driver):
             self.abort(self._monitor.describe_rejection())
             return
         while self._withheld and self._monitor.is_fresh_at(self._withheld[0][0]):
@@ -543,17 +543,21 @@ class SentinelRouter(PrimaryRouter):
         self._monitor = self._monitor_class(
             pool.sentinel_manager, pool.service_name, connect_timeout
         )
+        self._connector = Connector(pool)
         super().__init__(
-            SentinelConnectionSource(pool, self._monitor), on_lost, request_timeout, connect_timeout
+            self._connect_to_primary,
+            on_lost,
+            request_timeout,
+            connect_timeout,
+            uses_tls=has_tls_enabled(pool),
         )
-        self.uses_tls = has_tls_enabled(pool)
 
     @property
     def is_connecting(self) -> bool:
         return super().is_connecting or self._monitor.is_connecting
 
-    async def verify_primary(self, borrowed: BorrowedConnection) -> None:
-        await self._monitor.verify_primary(borrowed.connection)
+    async def verify_primary(self, connection: RedisConnection) -> None:
+        await self._monitor.verify_primary(connection.driver)
 
     async def aclose(self) -> None:
         try:
@@ -561,15 +565,22 @@ class SentinelRouter(PrimaryRouter):
         finally:
             await self._monitor.aclose()
 
-    async def _borrow_connection(self) -> BorrowedConnection:
+    async def _connect_to_primary(self) -> RedisConnection:
+        address = await self._monitor.resolve_primary()
+        epoch = self._monitor.epoch  # Read it now, because a failover can happen while connecting.
+        connection = await self._connector.open(address)
+        self._monitor.register_connection(connection.driver, epoch)
+        return connection
+
+    async def _open_connection(self) -> RedisConnection:
         # The client does not poll the Sentinels while it is disconnected, so it may have missed a
         # failover. Ask the Sentinels now which server is the primary.
         self._monitor.start_primary_check()
-        return await super()._borrow_connection()
+        return await super()._open_connection()
 
-    def _create_multiplexer(self, borrowed: BorrowedConnection) -> Multiplexer:
+    def _create_multiplexer(self, connection: RedisConnection) -> Multiplexer:
         return SentinelMultiplexer(
-            borrowed, self._request_timeout, self._on_multiplexer_lost, self._monitor
+            connection, self._request_timeout, self._on_multiplexer_lost, self._monitor
         )
 
 
@@ -587,50 +598,3 @@ def uses_sentinel(client: Redis | RedisCluster) -> TypeGuard[Redis]:
     """Return whether `client` comes from `Sentinel.master_for`."""
     pool = getattr(client, "connection_pool", None)
     return isinstance(pool, SentinelConnectionPool) and pool.is_master
-
-
-_monitors: Final[weakref.WeakKeyDictionary[object, SentinelMonitor]] = weakref.WeakKeyDictionary()
-
-
-@asynccontextmanager
-async def borrow_primary_connection(client: Redis) -> AsyncIterator[Connection]:
-    """Borrow a connection to the current primary, querying the Sentinels on demand.
-
-    This function does not poll the Sentinels in the background. Use it in classes that have no
-    `aclose` method, and so would have no way to stop a polling task.
-
-    Raises:
-        redis.ConnectionError: The primary is unreachable, or was replaced before the block ended.
-    """
-    pool = cast(SentinelConnectionPool, client.connection_pool)
-    monitor = _monitors.get(pool)
-    if monitor is None or monitor.loop is not asyncio.get_running_loop():
-        monitor = _monitors[pool] = SentinelMonitor(pool.sentinel_manager, pool.service_name)
-    # Look up the primary before taking a connection from the pool, so that no connection is tied up
-    # while waiting for the Sentinels.
-    await monitor.resolve_primary()
-    source = SentinelConnectionSource(pool, monitor)
-    connection = source.get_available_connection()
-    try:
-        await source.ensure_connection(connection)
-        yield connection
-        await monitor.verify_primary(connection)
-    except RedisConnectionError:
-        monitor.mark_stale()
-        raise
-    finally:
-        await source.release(connection)
-
-
-async def execute_on_primary(client: Redis, command: str, *arguments: Any, **options: Any) -> Any:
-    """Run a command on the current primary, with the retry policy of `client`."""
-
-    async def execute() -> Any:
-        async with borrow_primary_connection(client) as connection:
-            await connection.send_command(command, *arguments)
-            return await client.parse_response(connection, command, **options)
-
-    retry = client.get_retry()
-    return await (
-        retry.call_with_retry(execute, lambda _: asyncio.sleep(0)) if retry else execute()
-    )

@@ -19,8 +19,8 @@ from ...._core.errors import TransientError
 from ...._core.tasks import cancel_and_wait, get_running_loop_or_none
 from .protocol import (
     CLIENT_ERRORS,
-    BorrowedConnection,
     ConnectionSource,
+    RedisConnection,
     decode_text,
     describe_error,
     pack_command,
@@ -107,24 +107,26 @@ class ShardSubscriber(Subscriber):
             self._on_lost()
         return was_healthy, error
 
-    async def _subscribe(self, borrowed: BorrowedConnection) -> None:
+    async def _subscribe(self, connection: RedisConnection) -> None:
         """Do nothing: `_send_changes` subscribes to the channels."""
 
-    async def _listen(self, borrowed: BorrowedConnection) -> NoReturn:
-        sender = asyncio.create_task(self._send_changes(borrowed), name="aiodlock shard subscriber")
+    async def _listen(self, connection: RedisConnection) -> NoReturn:
+        sender = asyncio.create_task(
+            self._send_changes(connection), name="aiodlock shard subscriber"
+        )
         try:
-            await super()._listen(borrowed)
+            await super()._listen(connection)
         finally:
             # There is no running loop if the task is garbage-collected after its loop has closed.
             if get_running_loop_or_none() is not None:
                 await cancel_and_wait(sender)
 
-    async def _send_changes(self, borrowed: BorrowedConnection) -> None:
+    async def _send_changes(self, connection: RedisConnection) -> None:
         """Keep the server's subscriptions in sync with `_wanted` until the connection closes."""
         try:
             # Do not send on a connection that was just closed, because redis-py would silently
             # reconnect.
-            while borrowed.connection.is_connected:
+            while connection.is_connected:
                 self._has_changes.clear()
                 wanted = set(self._wanted)
                 added, removed = wanted - self._requested, self._requested - wanted
@@ -134,10 +136,10 @@ class ShardSubscriber(Subscriber):
                 commands = [pack_command("SUNSUBSCRIBE", channel) for channel in removed]
                 commands += [pack_command("SSUBSCRIBE", channel) for channel in added]
                 if commands:
-                    await borrowed.send(b"".join(commands))
+                    await connection.send(b"".join(commands))
                 await self._has_changes.wait()
         except CLIENT_ERRORS:
-            await borrowed.disconnect()
+            await connection.aclose()
 
     def _handle_reply(self, reply: Any) -> None:
         match reply:

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from redis.asyncio import Connection
 
-from .protocol import BorrowedConnection
+from .protocol import RedisConnection
 
 _IO_METHODS: Final = ("send_packed_command", "read_response")
 
@@ -46,11 +46,11 @@ class StreamTransport:
 
     def __init__(
         self,
-        borrowed: BorrowedConnection,
+        connection: RedisConnection,
         on_replies: Callable[[Iterable[Any]], None],
         on_closed: Callable[[Exception | str], None],
     ) -> None:
-        self._borrowed = borrowed
+        self._connection = connection
         self._on_replies = on_replies
         self._on_closed = on_closed
         self._write_queue: asyncio.Queue[bytes] = asyncio.Queue()
@@ -64,16 +64,16 @@ class StreamTransport:
         ]
 
     def is_closing(self) -> bool:
-        return not self._borrowed.connection.is_connected
+        return not self._connection.is_connected
 
     def write(self, data: bytes) -> None:
         self._write_queue.put_nowait(data)
 
     async def _read_and_dispatch_reply(self) -> None:
-        self._on_replies([await self._borrowed.read()])
+        self._on_replies([await self._connection.read()])
 
     async def _send_next_queued_write(self) -> None:
-        await self._borrowed.send(await self._write_queue.get())
+        await self._connection.send(await self._write_queue.get())
 
     async def _repeat_until_closed(self, step: Callable[[], Awaitable[None]]) -> None:
         try:

@@ -91,7 +91,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
 
     Args:
         nodes: Maps each node's display name to a function that creates its connection router.
-        servers: A `RedisServer` for each node, used to list locks and run diagnostics.
+        servers: A `RedisServer` for each node, used to run diagnostics.
         fencing: Whether to issue increasing fencing tokens. This adds a second round of requests to
             each acquisition.
     """
@@ -362,7 +362,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         return build_keys(self._prefix, name).lock
 
     async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:
-        return await scan_names(self._servers, self._prefix, pattern, limit=limit, timeout=timeout)
+        nodes = zip(self._servers, self._nodes, strict=True)
+        routers = {server.label: node.router for server, node in nodes}
+        return await scan_names(routers, self._prefix, pattern, limit=limit, timeout=timeout)
 
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
         """Diagnose all nodes concurrently, which takes at most 15 s plus one request timeout.

@@ -49,9 +49,9 @@ class QuorumNode:
         self.label = label
         self._loop = asyncio.get_running_loop()
         self._background = background
-        self._router = router_factory(noop)
+        self.router = router_factory(noop)
         self._executor = ScriptExecutor(
-            self._router,
+            self.router,
             background,
             channel=channel,
             request_timeout=request_timeout,
@@ -71,7 +71,7 @@ class QuorumNode:
 
     @property
     def is_connecting(self) -> bool:
-        return self._router.is_connecting
+        return self.router.is_connecting
 
     @property
     def should_skip(self) -> bool:
@@ -118,7 +118,7 @@ class QuorumNode:
         """Wait for pending requests to finish or time out, then close the connection."""
         while self._pending:
             await asyncio.wait([future for _, future in self._pending.values()])
-        await self._router.aclose()
+        await self.router.aclose()
 
     def _execute_in_background(
         self, call: ScriptCall, timeout: float, *, retry: bool
