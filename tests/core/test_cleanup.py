@@ -129,15 +129,20 @@ async def test_denied_release_is_not_retried_forever(client: LockClient, spy: Re
 async def test_number_of_failed_releases_is_limited(
     client: LockClient, spy: ReleaseSpy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Each attempt takes 2 s, so new releases fail while the earlier ones are being retried."""
     monkeypatch.setattr(_cleanup, "_MAX_FAILED_RELEASES", 2)
+    spy.delay_s = 2
     for lease in await acquire_many(client, 4):
         spy.errors[lease.name] = TransientError("request timed out")
         with pytest.raises(ServerUnreachable):
             await lease.release()
+    await asyncio.sleep(5)
     spy.names.clear()
+    await asyncio.sleep(10)
+    assert set(spy.names) == {"0", "1"}
     spy.errors.clear()
     await asyncio.sleep(5)
-    assert spy.names == ["0", "1"]
+    assert client._get_or_create_runtime().cleanup._failed == set()
 
 
 @pytest.mark.parametrize("in_blocks", [False, True], ids=["leases", "blocks"])
