@@ -148,7 +148,7 @@ VIRTUAL_FAULTS = {
     "slow": FAULTS["slow"],
     "black hole": FAULTS["black hole"],
     "read-only": make_script_error_fault("READONLY replica", QuorumError),
-    "new password": make_script_error_fault("NOAUTH Authentication required.", QuorumError),
+    "new password": make_script_error_fault("NOAUTH Authentication required.", NotAllowedError),
     "forbidden": make_script_error_fault("NOPERM no permissions", NotAllowedError),
 }
 
