@@ -129,8 +129,9 @@ def test_client_without_an_undocumented_attribute_is_rejected(
     client = RedisCluster(host="localhost", port=1) if is_cluster else Sentinel([]).master_for("a")
     path, _, attribute = name.rpartition(".")
     owner = operator.attrgetter(path)(client) if path else client
+    # In some versions, the attribute is a property that is backed by a private attribute.
     is_property = isinstance(getattr(type(owner), attribute, None), property)
-    monkeypatch.delattr(type(owner) if is_property else owner, attribute)
+    monkeypatch.delattr(owner, f"_{attribute}" if is_property else attribute)
     with pytest.raises(RuntimeError, match=rf"is not supported: aiodlock needs \S+\.{attribute},"):
         LockClient(client)
 

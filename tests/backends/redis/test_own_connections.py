@@ -24,7 +24,7 @@ from tests.backends.redis.test_sentinel_failover import (
 )
 from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
 from tests.support.holders import has_subscription
-from tests.support.internals import get_connection, get_controller, remove_pool_options
+from tests.support.internals import get_backend, get_connection, get_controller, remove_pool_options
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis import traffic
@@ -33,6 +33,11 @@ from tests.support.servers.redis import HOST, SERVICE
 from tests.support.timing import frequent_renewals
 from tests.support.virtual.loop import VirtualLoop
 from tests.support.virtual.redis import VirtualServer
+
+
+async def list_names(locks: LockClient) -> list[str]:
+    listing = await get_backend(locks).list_names("*", limit=10, timeout=HANG_TIMEOUT_S)
+    return list(listing.names)
 
 
 @asynccontextmanager
@@ -58,7 +63,7 @@ async def test_locks_work_across_a_reconnect_while_the_pool_is_exhausted(
             await asyncio.sleep(10)
             assert lease.is_held
             assert has_subscription(locks)
-            assert list(await locks.names()) == ["a"]
+            assert await list_names(locks) == ["a"]
         assert await (await waiting).release()
     assert traffic.logged_warnings(caplog) == []
 
@@ -109,7 +114,7 @@ async def test_sentinel_failover_is_followed_while_the_pools_are_exhausted(
         await asyncio.sleep(FAILOVER_TIMEOUT_S)
         async with locks.lock("after"):
             assert await has_granted(deployment.new, "after")
-            assert list(await locks.names()) == ["after"]
+            assert await list_names(locks) == ["after"]
         assert client.connection_pool.master_address == (HOST, deployment.old.port)
 
 
@@ -234,7 +239,7 @@ async def test_reconnecting_reuses_the_tls_context(
         url = tls.url(tls.ca_file)
         async with LockClient.from_url(url, request_timeout=HANG_TIMEOUT_S) as locks:
             for _ in range(3):
-                await locks.names()  # Each call opens a connection.
+                await list_names(locks)  # Each call opens a connection.
     assert len(contexts) == 1
 
 
@@ -264,7 +269,7 @@ async def test_cluster_lease_survives_while_the_pools_are_exhausted() -> None:
                 controller = get_controller(lease)
                 deadline = controller.deadline
                 await wait_until(lambda: controller.deadline > deadline)
-                assert list(await locks.names()) == ["a"]
+                assert await list_names(locks) == ["a"]
         assert provider.subscribers == subscribers
 
 
@@ -301,7 +306,7 @@ def test_every_option_of_a_pool_is_known(kind: str) -> None:
         name: None
         for base in (SSLConnection if kind == "cluster" else pool.connection_class).__mro__
         for name, parameter in inspect.signature(base.__init__).parameters.items()
-        if parameter.default is not parameter.empty
+        if parameter.default is not parameter.empty and name != "parser"  # Internal to a mixin.
     }
     passed = remove_pool_options(pool.connection_kwargs | accepted)
     assert {

@@ -48,6 +48,7 @@ class ClusterRouter:
     ) -> None:
         self.connect_timeout = connect_timeout
         self._refresh_timeout = request_timeout
+        self._users_cluster = cluster
         self._cluster = copy_cluster_client(cluster)
         self._connector = Connector(cluster)
         self.uses_tls = has_tls_enabled(cluster)
@@ -250,6 +251,11 @@ class ClusterRouter:
             await self._load_slots(has_map=has_map)
 
     async def _load_slots(self, *, has_map: bool) -> None:
+        # A cluster client subscribes to a streaming credential provider when it first connects. If
+        # the provider is used before that, it finds no subscriber and stops streaming for good.
+        provider = self._users_cluster.get_connection_kwargs().get("credential_provider")
+        if hasattr(provider, "on_next") and not self._users_cluster.get_nodes():
+            await self._users_cluster.initialize()
         manager = self._cluster.nodes_manager
         for node in (*manager.startup_nodes.values(), *self._cluster.get_nodes()):
             for connection in list_idle_connections(node):
