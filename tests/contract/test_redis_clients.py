@@ -296,7 +296,7 @@ async def test_error_while_connecting_raises_server_unreachable(
     provider = redis_servers.FlakyCredentialProvider()
     provider.is_unavailable = True
     port = shared_servers.plain.port
-    redis: Any = {
+    redis: Any = {  # type: ignore[no-untyped-call]
         "credentials": lambda: Redis(port=port, credential_provider=provider),
         "cluster credentials": lambda: shared_servers.cluster.client(credential_provider=provider),
         "callback": lambda: Redis(port=port, redis_connect_func=fail_on_connect),

@@ -293,19 +293,22 @@ def test_every_option_of_a_pool_is_known(kind: str) -> None:
 
     If it does, filter it out in `compat.py`. Otherwise, add it to `CONNECTION_OPTIONS`.
     """
-    client: Any = {
+    factories: dict[str, Callable[[], Any]] = {
         "tcp": lambda: Redis(ssl=True, protocol=3),
         "unix": lambda: Redis(unix_socket_path="/redis.sock"),
         "url": lambda: Redis.from_url("redis://localhost"),
         "sentinel": lambda: Sentinel([]).master_for(SERVICE),
         "cluster": lambda: RedisCluster(host="localhost", port=1, ssl=True, protocol=3),
-    }[kind]()
+    }
+    client = factories[kind]()
     pool = getattr(client, "connection_pool", client)
     # A pool can also set options later, as it does during server maintenance.
     accepted = {
         name: None
         for base in (SSLConnection if kind == "cluster" else pool.connection_class).__mro__
-        for name, parameter in inspect.signature(base.__init__).parameters.items()
+        for name, parameter in inspect.signature(
+            vars(base).get("__init__", lambda: None)
+        ).parameters.items()
         if parameter.default is not parameter.empty and name != "parser"  # Internal to a mixin.
     }
     passed = remove_pool_options(pool.connection_kwargs | accepted)
