@@ -13,9 +13,9 @@ class LostReason(enum.StrEnum):
     Attributes:
         EXPIRED: The TTL expired without an extension.
         STOLEN: The lock now has a different owner, or its key holds other data.
-        DELETED: The lock was deleted before its TTL expired, for example by `break_lock()`.
+        DELETED: The lock disappeared before its TTL expired, for example after `break_lock()`.
         UNREACHABLE: The server did not confirm an extension before the deadline.
-        LOOP_STALLED: The event loop was blocked, so the lease was not extended in time.
+        LOOP_STALLED: The event loop did not run in time to extend the lease.
         MAX_HOLD: The lease reached its `max_hold` limit.
         CLOSED: The client was closed, or this process inherited the lease through a fork.
         ADOPTED: The hand-over ticket passed to `adopt()` was already used by another caller.
@@ -40,9 +40,15 @@ class LostReason(enum.StrEnum):
 LOST_REASON_MESSAGES: Final = {
     LostReason.EXPIRED: "the TTL expired without an extension",
     LostReason.STOLEN: "the lock now has a different owner",
-    LostReason.DELETED: "the lock was deleted before its TTL expired",
+    LostReason.DELETED: (
+        "the lock disappeared before its TTL expired "
+        "(likely causes: a forced release, eviction, a restart or a failover)"
+    ),
     LostReason.UNREACHABLE: "the server did not confirm an extension before the deadline",
-    LostReason.LOOP_STALLED: "the event loop was blocked, so the lease was not extended in time",
+    LostReason.LOOP_STALLED: (
+        "the event loop did not run in time to extend the lease "
+        "(likely causes: blocking code or a paused process)"
+    ),
     LostReason.MAX_HOLD: "the 'max_hold' limit was reached",
     LostReason.CLOSED: (
         "the client was closed, or the lease was inherited from the parent process after a fork"
@@ -77,10 +83,9 @@ class LockTimeout(LockError, TimeoutError):
     Attributes:
         holder: The holder's `<label>:<client id>`, or the stored value if another library holds
             the lock. None if the wait timed out before the server was asked about this lock, which
-            can happen in `LockClient.all` or during a burst of acquisitions. Also None during the
-            grace period after a failover (`failover_grace`).
-        ttl_left: Seconds until the holder's lease expires or the grace period ends. None if the
-            lease has no TTL.
+            can happen in `LockClient.all` or during a burst of acquisitions. The lock may then be
+            free.
+        ttl_left: Seconds until the holder's lease expires. None if the lease has no TTL.
         waiters: The number of waiters, including this caller if it joined the queue.
     """
 
@@ -100,7 +105,10 @@ class LockTimeout(LockError, TimeoutError):
 
 
 class ServerUnreachable(LockError, ConnectionError):
-    """The server was unreachable or could not handle the request. `__cause__` is the last error."""
+    """The server was unreachable, could not handle the request, or was in a grace period.
+
+    If a request failed, `__cause__` is the last error.
+    """
 
 
 class QuorumError(ServerUnreachable):
@@ -108,7 +116,7 @@ class QuorumError(ServerUnreachable):
 
     Attributes:
         outcome: "unreachable" if fewer than a majority of the nodes responded. "undecided" if a
-            majority responded, but they disagreed and the result depends on the remaining nodes.
+            majority responded, but they disagreed.
         nodes: A description of each node's response or error, keyed by address.
     """
 
@@ -193,6 +201,8 @@ class CachedResultFound(Exception):
 class LeaseLostError(LockError):
     """The lease was lost, or has less time left than `Lease.check` required.
 
+    If the latest attempts to extend the lease failed, `__cause__` is the last error.
+
     Attributes:
         fencing_token: The lease's fencing token, or None for Redlock with `fencing=False`.
         reason: Why the error was raised. If the reason is `TOO_LITTLE_TIME`, the lease is still
@@ -210,6 +220,27 @@ class LeaseLostError(LockError):
         super().__init__(message or _format_loss_message(name, fencing_token, reason), name=name)
         self.fencing_token = fencing_token
         self.reason = reason
+
+
+def make_lease_lost_error(
+    name: str, fencing_token: int | None, reason: LostReason, failure: Exception | None
+) -> LeaseLostError:
+    """Build a `LeaseLostError` that includes `failure`, the error of the last extension, if any."""
+    message = _format_loss_message(name, fencing_token, reason) + describe_failure(failure)
+    error = LeaseLostError(message, name=name, fencing_token=fencing_token, reason=reason)
+    if failure is not None:
+        error.__cause__ = failure.original_error if isinstance(failure, TransientError) else failure
+    return error
+
+
+def describe_loss(reason: LostReason, failure: Exception | None) -> str:
+    """Explain why a lease was lost."""
+    return LOST_REASON_MESSAGES[reason] + describe_failure(failure)
+
+
+def describe_failure(failure: Exception | None) -> str:
+    """Return the text to append to a message about a lease whose last extension may have failed."""
+    return "" if failure is None else f". The last error while extending the lease was: {failure}"
 
 
 def _format_loss_message(name: str, fencing_token: int | None, reason: LostReason) -> str:

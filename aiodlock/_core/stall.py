@@ -7,7 +7,7 @@ probe does not run, that loop is blocked, and the guard extends the leases in pl
 The two threads share only the following state, which a mutex protects:
 
 - The guard's set of leases, its probe, and whether it was stopped.
-- Each lease's deadline, and the reason to report when that deadline passes.
+- Each lease's deadline, and the reason and the error to report when that deadline passes.
 
 Everything else about a lease belongs to the client's event loop. In particular, the guard never
 marks a lease as lost and never calls an observer. It only moves the deadline.
@@ -43,7 +43,7 @@ from types import FrameType
 from typing import Final
 
 from . import background_loop, clock, tokens
-from .backend import Backend, BackendFactory, NotOwned
+from .backend import Backend, BackendFactory, NotOwned, has_timed_out
 from .controller import LeaseController
 from .errors import LockError, LostReason, TransientError
 from .state import ExtendRequest, LeaseStateMachine
@@ -151,6 +151,7 @@ class SharedStateMachine(LeaseStateMachine):
                 self._expiry_reason = self.classify_loss(response.value)
                 self.deadline = min(self.deadline, clock.now())
                 return
+            self.failure = None
             self._advance(min(response, self._max_hold_deadline))
             if request.is_last:
                 self._expiry_reason = LostReason.MAX_HOLD
@@ -375,18 +376,23 @@ class StallGuard:
         self, backend: Backend, batch: list[_LeaseCopy], timeout: float, stalled_at: float
     ) -> None:
         """Extend the leases with one request. If the request fails, `_run` retries later."""
+        sent_at = clock.now()
         try:
             responses = await backend.extend(batch, ttl_ms=batch[0].request.ttl_ms, timeout=timeout)
         finally:
             for lease in batch:
                 self._retry_at.pop(lease.controller, None)
+        request_timeout = batch[0].controller.options.request_timeout
+        is_timeout = has_timed_out(sent_at, min(timeout, request_timeout))
         for lease, response in zip(batch, responses, strict=True):
             async with _locked_async():
                 # The client may have released the lease while the request was in flight. The server
                 # would then report the lease as missing, which must not be treated as a loss.
                 if lease.controller not in self._leases:
                     continue
-                if not isinstance(response, LockError | TransientError):
+                if isinstance(response, LockError | TransientError):
+                    lease.machine.record_failure(response, is_timeout=is_timeout)
+                else:
                     lease.machine.apply_guard_response(response, lease.request)
             if isinstance(response, NotOwned):
                 with contextlib.suppress(RuntimeError):  # The loop has just been closed.

@@ -11,6 +11,7 @@ A `Job` has no schedule of its own. `JobRunner` runs it once or at an interval, 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import math
@@ -74,6 +75,7 @@ class Job:
         self._has_connected = False
         self.has_succeeded = False  # Whether `work` succeeded in the current turn.
         self.should_warn_about_long_cooldown = True
+        self.on_refused: Callable[[Refused], None] = lambda _: None
 
     async def take_turn(self, use_lease: Callable[[Lease], Awaitable[None]]) -> None:
         """Acquire the lock, call `use_lease`, and release the lock.
@@ -106,11 +108,21 @@ class Job:
                 raise
             await self._access_denied_backoff.wait(error)
 
-    async def run_work(self, lease: Lease, *, must_keep_lease: bool) -> RunOutcome:
-        """Call the job's function once. See `work.run_work`."""
-        outcome = await run_work(
-            lease, self._work, must_keep_lease=must_keep_lease, max_hold=self._max_hold
-        )
+    async def run_work(
+        self, lease: Lease, *, must_keep_lease: bool, overdue_after: float | None
+    ) -> RunOutcome:
+        """Call the job's function once. See `work.run_work`.
+
+        Log a warning if the run lasts `overdue_after` seconds. The other instances only see a busy
+        lock, so nothing else would reveal that a hung run has stopped the schedule.
+        """
+        with contextlib.ExitStack() as stack:
+            if overdue_after is not None:
+                call_later = asyncio.get_running_loop().call_later
+                stack.callback(call_later(overdue_after, self._warn_overdue, overdue_after).cancel)
+            outcome = await run_work(
+                lease, self._work, must_keep_lease=must_keep_lease, max_hold=self._max_hold
+            )
         self.has_succeeded = outcome.status == "succeeded"
         return outcome
 
@@ -133,8 +145,18 @@ class Job:
             _log.error("Job %r stopped: %s", name, error, extra={"lock_name": name})
             raise
 
+    def _warn_overdue(self, seconds: float) -> None:
+        _log.warning(
+            "Job %r is still running after %.1f s, and its next run is overdue. No instance can "
+            "start the job until this run ends. To cancel runs that hang, use 'max_hold'.",
+            self.lock.name,
+            seconds,
+            extra={"lock_name": self.lock.name},
+        )
+
     def _on_refused(self, refused: Refused) -> None:
         self._has_connected = True
+        self.on_refused(refused)
         if refused.ttl_left is None or not tokens.is_cooldown(refused.value):
             return
         if clock.now() + refused.ttl_left + _TTL_ROUNDING_S >= self._pending_cooldown_until:
@@ -191,7 +213,12 @@ class JobRunner:
         comes first. If it is interrupted, schedule nothing, so that another instance can run the
         job immediately.
         """
-        outcome = await self._job.run_work(lease, must_keep_lease=self._every is None)
+        # A run may outlast `every`, so the next one is overdue only after a second interval.
+        outcome = await self._job.run_work(
+            lease,
+            must_keep_lease=self._every is None,
+            overdue_after=None if self._every is None else 2 * self._every,
+        )
         next_run_at = math.inf
         if self._every is not None and outcome.status != "interrupted":
             next_run_at = outcome.started_at + self._every

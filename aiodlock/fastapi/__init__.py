@@ -75,6 +75,7 @@ def install(
     | Error | Status |
     |---|---|
     | `LockTimeout` | `timeout_status`, with `Retry-After` |
+    | `LockTimeout` for a lock that was never requested | 503, with `Retry-After` |
     | `ServerUnreachable` | 503, with `Retry-After` |
     | `LeaseLostError`, `fencing.StaleFenceError` | 409 |
     | Any other `LockError` | 500 |
@@ -280,6 +281,17 @@ class _LockErrorHandler:
         return None
 
 
+class _TimeoutHandler(_LockErrorHandler):
+    """Reports a resource as locked only if the server has said so."""
+
+    async def __call__(self, connection: HTTPConnection, error: Exception) -> JSONResponse | None:
+        # An error that the application created from a message alone has no name.
+        if isinstance(error, LockTimeout) and error.name and error.holder is None:
+            detail = "The lock could not be requested in time. Try again later."
+            return await _LockErrorHandler(503, detail, self.headers)(connection, error)
+        return await super().__call__(connection, error)
+
+
 def _validate_timeout_status(timeout_status: object) -> None:
     if type(timeout_status) is not int or not 400 <= timeout_status <= 599:
         raise ValueError(
@@ -292,7 +304,7 @@ def _make_error_handlers(
 ) -> dict[type[LockError], _LockErrorHandler]:
     retry_headers = {"Retry-After": str(retry_after)}
     return {
-        LockTimeout: _LockErrorHandler(
+        LockTimeout: _TimeoutHandler(
             timeout_status, "The resource is locked. Try again later.", retry_headers
         ),
         ServerUnreachable: _LockErrorHandler(

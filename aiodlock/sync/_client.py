@@ -248,7 +248,6 @@ class LockClient:
 
         Raises:
             LeaseLostError: The ticket has expired or was already adopted.
-            LockTimeout: A grace period (`failover_grace`) is in effect. Try again after it ends.
             ServerUnreachable, NotAllowedError, RuntimeError: See `Lock.acquire`.
             TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: The backend is Redlock, etcd or ZooKeeper.

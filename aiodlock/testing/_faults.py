@@ -148,13 +148,14 @@ async def server_unreachable(
         validate_seconds("seconds", seconds, minimum=0),
     )
     controllers, release = _list_held_lease_controllers(runtime), runtime.backend.force_release
-    with _simulate_outage(runtime, "outage simulated by server_unreachable()"):
+    message = "outage simulated by server_unreachable()"
+    with _simulate_outage(runtime, message):
         lost = [controller for controller in controllers if controller.remaining <= seconds]
         for controller in controllers:
             controller._machine.shorten(seconds)
             if controller.options.auto_extend:
                 controller.begin_extension(controller.options.ttl)
-                controller.mark_at_risk()
+                controller.mark_at_risk(TransientError(message), is_timeout=False)
             # The lease now expires earlier, but the watchdog's timer is still set for the original
             # deadline. Add a timer for the new deadline.
             runtime.loop.call_later(

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any
 
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.cluster import ClusterNode
 
-from aiodlock import Lease, LockClient
+from aiodlock import Lease, LockClient, ServerUnreachable
 
 # Import the module, because `aiodlock_reference` may run an older commit that lacks some functions.
 from aiodlock._backends.redis import keys
@@ -54,9 +55,11 @@ class FailoverGraceAdapter(AiodlockAdapter):
         self._cluster = None
         self._locks = LockClient.from_url(config.url, failover_grace=config.ttl_s)
         # The first request starts a grace period. End it early by making its marker key look older.
-        await self._locks.lock("start the grace period").try_acquire()
+        with contextlib.suppress(ServerUnreachable):
+            await self._locks.lock("start the grace period").try_acquire()
         async with Redis.from_url(config.url) as redis:
-            await redis.expire(keys.build_marker_key(PREFIX), 86_400)
+            key = keys.build_marker_key(PREFIX)
+            await redis.set(key, (await redis.get(key)).rpartition(b":")[0] + b":0")
 
 
 class MaxStallAdapter(AiodlockAdapter):

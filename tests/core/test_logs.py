@@ -68,7 +68,13 @@ async def test_broken_lease_is_logged_as_a_warning(
     with capture_records(caplog, logging.WARNING) as records, pytest.raises(LeaseLostError):
         await lease.extend()
     assert [(record.levelname, record.message) for record in records] == [
-        ("WARNING", "Lost the lease on 'x': the lock was deleted before its TTL expired")
+        (
+            "WARNING",
+            (
+                "Lost the lease on 'x': the lock disappeared before its TTL expired "
+                "(likely causes: a forced release, eviction, a restart or a failover)"
+            ),
+        )
     ]
     await lease.release()
 
@@ -179,7 +185,10 @@ async def test_debug_level_logs_every_state_change(
                 await locks.lock("x").break_lock()
                 await broken.extend()
     *states, lost = [record.message for record in records]
-    assert lost == "Lost the lease on 'x': the lock was deleted before its TTL expired"
+    assert lost == (
+        "Lost the lease on 'x': the lock disappeared before its TTL expired "
+        "(likely causes: a forced release, eviction, a restart or a failover)"
+    )
     expected = "waiting acquired extended waiting not-acquired released waiting acquired"
     assert states == [f"{state.replace('-', ' ')}: 'x'" for state in expected.split()]
     waiting, acquired, _ = [get_extra_fields(record) for record in records[:3]]

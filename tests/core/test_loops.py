@@ -90,7 +90,10 @@ def test_interpreter_flags_do_not_change_behavior(
         get_uvloop_factory()
     script = f"import tests.support.processes.smoke as it; it.main({server.url!r}, {loop!r})"
     code, stdout, errors = processes.run_script(script, *flags, PYTHONPATH=str(processes.ROOT))
-    assert errors == "Lost the lease on 'life': the lock was deleted before its TTL expired\n"
+    assert errors == (
+        "Lost the lease on 'life': the lock disappeared before its TTL expired "
+        "(likely causes: a forced release, eviction, a restart or a failover)\n"
+    )
     assert code == 0
     assert json.loads(stdout) == EXPECTED_RESULTS
 

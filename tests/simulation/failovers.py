@@ -34,7 +34,6 @@ from tests.simulation.shared_locks import (
 from tests.simulation.workload import PREFIX, create_redis
 from tests.support.compat import MINIMAL_HANDSHAKE_OPTIONS
 from tests.support.internals import _keys, get_controller, pack_args
-from tests.support.redis.grace_model import MARKER_TTL_MS
 from tests.support.redis.model import KeyDump
 
 _SENTINELS: Final = ("sentinel0", "sentinel1", "sentinel2")
@@ -221,7 +220,7 @@ class FailoverSimulation(Simulation):
         # Begin after the first grace period, which is no different from the later ones.
         model, epoch = primary.server.model, b"0" if replicas else b""
         marker = b"%s:%s:%d:0" % (model.replication_id, epoch, config.options.ttl_s * 1000)
-        model.set(self._marker_key, marker, px=MARKER_TTL_MS - 60_000)
+        model.set(self._marker_key, marker)
 
     @staticmethod
     def create_config(
@@ -308,5 +307,5 @@ class FailoverSimulation(Simulation):
     def _check_keys(self) -> None:
         self.scheduler.run(until=self.scheduler.now + 30)  # A fault may still be reloading keys.
         for node in self.nodes.values():
-            node.server.model.delete(self._marker_key)  # Its TTL is ten years.
+            node.server.model.delete(self._marker_key)  # It is the only key without a TTL.
         super()._check_keys()

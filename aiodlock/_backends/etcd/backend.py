@@ -13,6 +13,7 @@ keep the waiter's key alive and reuse the most recent result.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -30,6 +31,7 @@ from ..._core.backend import (
     ReleaseResult,
     SupportsQueue,
     Waiter,
+    has_timed_out,
 )
 from ..._core.errors import LockError, TransientError
 from ..._core.records import Diagnosis, LockSnapshot, NameListing
@@ -163,11 +165,14 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             result = await self._request("acquire", name, poll, timeout)
         except ConnectError:
             acquisition.needs_release = acquisition.was_sent = contender.needs_release
+            local_waiters.refused_at = -math.inf
             raise
         except TransientError:
+            if not has_timed_out(requested_at, timeout):
+                local_waiters.refused_at = -math.inf
             # The final attempt before the caller stops waiting has a short timeout, so it can time
             # out even though etcd is healthy. If etcd recently reported that the lock is held,
-            # return that result instead of reporting etcd as unavailable.
+            # and has not failed since, return that result instead of reporting an outage.
             if (
                 local_waiters.last_refusal
                 and timeout <= LAST_ATTEMPT_TIMEOUT_S

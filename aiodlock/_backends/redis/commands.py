@@ -24,8 +24,9 @@ from ..._core.backend import (
     Refused,
     ReleaseResult,
     TicketAcquisition,
+    make_invalid_ticket_error,
 )
-from ..._core.errors import CachedResultFound, LeaseLostError, LostReason
+from ..._core.errors import CachedResultFound
 from .connection.protocol import (
     LuaScript,
     ScriptCall,
@@ -488,14 +489,8 @@ class AdoptCall(_ExtraArgAcquireCall):
         """Return the granted lease, or raise `LeaseLostError` if the ticket is no longer valid."""
         if reply[0] != 0:
             return super().parse_reply(reply)
-        ticket = self._acquisition.ticket
-        is_adopted = ticket.is_adopted_by(decode_text(reply[1]))
         self._acquisition.needs_release = bool(self._state.pending_connection_ids)
-        raise LeaseLostError(
-            name=self.name,
-            fencing_token=ticket.fencing_token,
-            reason=LostReason.ADOPTED if is_adopted else LostReason.EXPIRED,
-        )
+        raise make_invalid_ticket_error(self._acquisition.ticket, decode_text(reply[1]))
 
 
 class GetResultOrAcquireCall(_ExtraArgAcquireCall):

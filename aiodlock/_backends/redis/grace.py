@@ -32,6 +32,7 @@ from ..._core.backend import (
     ReleaseResult,
 )
 from ..._core.errors import LockError, NotAllowedError, TransientError
+from ..._core.wait_status import describe_grace_period
 from .backend import RedisBackend
 from .batching import EXTEND
 from .commands import (
@@ -229,15 +230,12 @@ class GraceBackend(RedisBackend):
         if match is None:
             raise error
         remaining_s = int(match[1]) / 1000
+        refused = Refused("", remaining_s, queue_position=0, waiters=0, is_grace_period=True)
         if clock.now() > self._logged_until:
             self._logged_until = clock.now() + remaining_s + self._request_timeout
-            _log.warning(
-                "The server started recently, or a failover occurred. No locks are granted for "
-                "another %.1f s, until the grace period (failover_grace) ends.",
-                remaining_s,
-                extra={"lock_name": name},
-            )
-        return Refused("", remaining_s, queue_position=0, waiters=0, is_grace_period=True)
+            reason = describe_grace_period(refused)
+            _log.warning("Locks are unavailable: %s", reason, extra={"lock_name": name})
+        return refused
 
     async def _warn_if_settings_differ(self, acquisition: Acquisition[AcquisitionState]) -> None:
         with suppress(TransientError, LockError):
@@ -393,15 +391,15 @@ class GraceBackend(RedisBackend):
             # request from this thread reached the server after that release, it would recreate the
             # lock. This thread therefore never restores a lease.
             raise TransientError(
-                "the server lost the lease in a failover or restart, and the lease cannot be "
-                "restored while the event loop is blocked"
+                "the server no longer has the lease, and the lease cannot be restored while the "
+                "event loop is blocked"
             )
         is_restored = await self._write_lock(
             acquisition, status, lease.value, lease.deadline, min(lease.deadline, deadline)
         )
         if is_restored:
             name = acquisition.name
-            _log.info("Restored the lease on %r after a failover", name, extra={"lock_name": name})
+            _log.info("Restored the lease on %r in a grace period", name, extra={"lock_name": name})
         return is_restored
 
     async def _fetch_status(
@@ -445,7 +443,7 @@ class GraceBackend(RedisBackend):
         if outcome == _OUT_OF_DATE:
             raise TransientError(
                 "the lease was not restored, because the request reached the server too late "
-                "or another failover or restart occurred"
+                "or another grace period had started"
             )
         return bool(outcome == _RESTORED)
 

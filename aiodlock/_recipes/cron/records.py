@@ -23,6 +23,7 @@ from ..._core.backend import Backend, Granted, make_wrong_type_error, translate_
 from ..._core.errors import TransientError
 from ..._core.policy import EXCLUSIVE_POLICY
 from ..._core.records import LockSnapshot
+from ..._core.wait_status import describe_grace_period
 
 _log = logging.getLogger("aiodlock")
 
@@ -107,7 +108,7 @@ class TickRecords:
                 )
         if not isinstance(response, Granted):
             raise TransientError(
-                "the server is in a grace period after a restart or failover (see 'failover_grace')"
+                describe_grace_period(response)
                 if response.is_grace_period
                 else f"another instance is writing {name!r}"
             )

@@ -18,7 +18,8 @@ import time
 from datetime import timedelta, tzinfo
 from typing import Final
 
-from ..._core import clock
+from ..._core import clock, tokens
+from ..._core.backend import Refused
 from ..._core.errors import NotAllowedError, ServerUnreachable
 from ..._core.lease import Lease, get_controller
 from ..._core.runtime import ClientRuntime
@@ -42,6 +43,39 @@ _RECORD_RETRY_DELAY_S: Final = 1.0
 _RECORD_RETENTION_S: Final = _DAY_S
 
 
+class _Takeover:
+    """Decides whether an instance that is waiting for the lock may start a run after `grace`.
+
+    `grace` limits how late a run may start, and must not prevent the recovery of a long run that
+    started on time. While an instance keeps finding a holder, it therefore counts `grace` from when
+    that holder's lease would expire. Waiting for the server or for a cooldown earns no extra time.
+    """
+
+    def __init__(self, schedule: CronSchedule, grace: float) -> None:
+        self._schedule = schedule
+        self._grace = grace
+        self._start_by = self._take_over_by = self._next_tick = -math.inf
+
+    def begin_wait(self) -> None:
+        """Note which run the instance is about to wait for, if it is in time for one."""
+        now = time.time()
+        tick = self._schedule.find_due(now - self._grace, now, self._grace).to_run
+        self._start_by = self._take_over_by = -math.inf if tick is None else tick + self._grace
+        self._next_tick = self._schedule.find_next(now)
+
+    def on_refused(self, refused: Refused) -> None:
+        """Move the time limit according to what the instance is waiting for."""
+        now = time.time()
+        if tokens.is_cooldown(refused.value):  # The run has failed, and is not in progress.
+            self._take_over_by = self._start_by
+        elif now <= self._take_over_by and not refused.is_grace_period:
+            self._take_over_by = now + (refused.ttl_left or 0) + self._grace
+
+    def is_allowed(self, now: float) -> bool:
+        """Return whether the run may start now, however late it is."""
+        return now < min(self._take_over_by, self._next_tick)
+
+
 class CronRunner:
     """Runs a job on a cron schedule. Implements `LockClient.run(cron=...)`.
 
@@ -62,6 +96,8 @@ class CronRunner:
         self._records = TickRecords(job.lock.name, job.request_timeout)
         grace = _DEFAULT_GRACE_S if grace is None else to_seconds(grace)
         self._grace = validate_seconds("grace", grace, minimum=1, maximum=366 * _DAY_S)
+        self._takeover = _Takeover(self._schedule, self._grace)
+        job.on_refused = self._takeover.on_refused
         # All runs that were scheduled up to this POSIX timestamp have either succeeded or been
         # skipped.
         self._handled_until = self._find_starting_point(time.time())
@@ -73,9 +109,8 @@ class CronRunner:
         self._warned_tick: int | None = None
         # The scheduled time of the last run that this instance started.
         self._current_tick: int | None = None
-        # The POSIX timestamp after which it is too late to retry the current run. There is nothing
-        # to retry until this instance has started a run.
-        self._retry_until = -math.inf
+        # The scheduled time of the run after that one.
+        self._next_tick = -math.inf
 
     def _find_starting_point(self, now: float) -> float:
         """Return the timestamp after which a newly started job should look for scheduled runs.
@@ -98,6 +133,7 @@ class CronRunner:
                 if self._has_read_records and self._unrecorded_tick is None:
                     await self._sleep_until_next_tick()
                 self._runtime = self._job.get_runtime()
+                self._takeover.begin_wait()
                 try:
                     await self._job.take_turn(self._use_lease)
                 except ServerUnreachable as error:
@@ -133,14 +169,16 @@ class CronRunner:
         if tick != self._current_tick:
             # This is a new scheduled run, so reset the retry backoff. A run is retried for at most
             # `grace` seconds, and a long backoff left over from earlier runs could exceed that.
-            self._current_tick = tick
+            self._current_tick, self._next_tick = tick, self._schedule.find_next(tick)
             self._job.backoff.reset()
-            self._retry_until = min(tick + self._grace, self._schedule.find_next(tick))
-        outcome = await self._job.run_work(lease, must_keep_lease=False)
+        overdue_after = self._find_start_deadline(int(self._next_tick)) - time.time()
+        outcome = await self._job.run_work(
+            lease, must_keep_lease=False, overdue_after=overdue_after
+        )
         if (retry_delay := self._job.backoff.record(outcome)) is not None:
             # No instance can acquire the lock until the retry is due. End that cooldown no later
             # than the deadline for retrying, so that it cannot block the next scheduled run.
-            retry_delay = min(retry_delay, self._retry_until - time.time())
+            retry_delay = min(retry_delay, self._find_start_deadline(tick) - time.time())
             self._job.delay_next_run(lease, clock.now() + retry_delay)
         if outcome.status == "succeeded":
             self._handled_until = self._unrecorded_tick = tick
@@ -152,6 +190,10 @@ class CronRunner:
                 await self._record(lease, tick)
         if outcome.cancelled is not None:
             raise outcome.cancelled
+
+    def _find_start_deadline(self, tick: int) -> float:
+        """Return the timestamp after which the run scheduled at `tick` is skipped."""
+        return min(tick + self._grace, self._schedule.find_next(tick))
 
     async def _find_tick_to_run(self) -> int | None:
         """Return the scheduled time of the run that is due, or None. Log any missed runs."""
@@ -165,7 +207,9 @@ class CronRunner:
         if not self._has_read_records and self._may_record_expire_too_soon(recorded):
             self._unrecorded_tick = int(recorded)
         self._has_read_records = True
-        due = self._schedule.find_due(self._handled_until, time.time(), self._grace)
+        now = time.time()
+        grace = math.inf if self._takeover.is_allowed(now) else self._grace
+        due = self._schedule.find_due(self._handled_until, now, grace)
         if due.skipped is not None:
             self._log_skipped(*due.skipped)
             self._handled_until = due.skipped[1]
@@ -202,12 +246,11 @@ class CronRunner:
         """Record the last successful run on the server, unless it has already been recorded.
 
         If the server is unreachable or denies access, keep retrying while holding the job's lock.
-        Releasing the lock first would let another instance repeat the run. A run can be repeated
-        until `grace` seconds after its scheduled time or until the next run is due, whichever comes
-        first. Give up and raise the error once that time has passed and the retries have lasted at
-        least one TTL.
+        Releasing the lock first would let another instance repeat the run. A waiting instance can
+        do so until the next run is due. Give up and raise the error once that time has passed and
+        the retries have lasted at least one TTL.
         """
-        give_up_at = clock.now() + max(lease.ttl, self._retry_until - time.time())
+        give_up_at = clock.now() + max(lease.ttl, self._next_tick - time.time())
         while self._unrecorded_tick is not None:
             if (error := await self._record(lease, self._unrecorded_tick)) is not None:
                 is_temporary = isinstance(error, ServerUnreachable | NotAllowedError)

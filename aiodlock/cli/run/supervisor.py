@@ -18,6 +18,7 @@ from aiodlock import (
     LostReason,
     ServerUnreachable,
 )
+from aiodlock._core.errors import describe_failure
 from aiodlock._core.lease import get_controller
 from aiodlock._recipes.work import JobFunction
 from aiodlock.cli.errors import CommandError, ExitCode
@@ -229,13 +230,12 @@ async def _wait_for_exit_or_loss(
 
 
 def _describe_stop_reason(lease: Lease, lost_task: asyncio.Task[LostReason | None]) -> str:
-    reason = lost_task.result() if lost_task.done() else None
-    if reason is not None:
-        token = lease.fencing_token
-        return str(LeaseLostError(name=lease.name, fencing_token=token, reason=reason))
+    controller = get_controller(lease)
+    if lost_task.done() and (reason := lost_task.result()) is not None:
+        return str(controller.make_lost_error(reason))
     explanation = (
-        "it could not be extended"
-        if get_controller(lease).should_keep_extending()
+        f"it could not be extended{describe_failure(controller.failure)}"
+        if controller.should_keep_extending()
         else "of the --max-hold limit"
     )
     return f"the lease on {lease.name!r} expires in {lease.remaining:.1f} s because {explanation}"

@@ -17,7 +17,6 @@ from redis.exceptions import ResponseError
 from aiodlock import (
     LeaseLostError,
     LockClient,
-    LockTimeout,
     NotAllowedError,
     ServerUnreachable,
     UnsupportedFeatureError,
@@ -45,10 +44,19 @@ def approx(seconds: float) -> Any:
     return pytest.approx(seconds, abs=0.1)
 
 
+async def assert_grace_period(client: LockClient, name: str = "a") -> None:
+    with pytest.raises(ServerUnreachable, match="until its grace period"):
+        await client.lock(name).try_acquire()
+
+
 async def end_grace_period(client: LockClient, redis: Redis) -> None:
     """Start the first grace period of a new server, and end it by making the marker look old."""
-    assert await client.lock("first").try_acquire() is None
-    await redis.expire(MARKER, 86_400)
+    await assert_grace_period(client, "first")
+    await redis.eval(
+        "redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]):gsub('%d+$', '0')), 'KEEPTTL')",
+        1,
+        MARKER,
+    )
 
 
 @pytest.fixture
@@ -119,11 +127,11 @@ async def test_client_with_a_shorter_period_follows_the_longer_one_and_warns(
 ) -> None:
     short = make_client(failover_grace=1)
     await lose_lock(server, redis)
-    await short.lock("a").try_acquire()
-    await holder.lock("a").try_acquire()
-    with pytest.raises(LockTimeout):
+    await assert_grace_period(short)
+    await assert_grace_period(holder)
+    with pytest.raises(ServerUnreachable, match="grace period"):
         await short.lock("a").acquire(wait_timeout=GRACE_S - 1)
-    await make_client(failover_grace=2).lock("a").try_acquire()
+    await assert_grace_period(make_client(failover_grace=2))
     await asyncio.sleep(0.1)
     assert "failover_grace=2, but another client has used failover_grace=9" in caplog.text
 
@@ -152,15 +160,14 @@ async def test_waiters_report_the_grace_period_and_outlast_it(
 ) -> None:
     server.replication_id = 1
     locks = make_client(failover_grace=60)
-    with pytest.raises(LockTimeout, match=r"for another 59\.0 s .* grace period") as caught:
+    with pytest.raises(ServerUnreachable, match=r"for another 59\.0 s.* Likely causes .* backup"):
         await locks.lock("a").acquire(wait_timeout=1)
-    assert (caught.value.holder, caught.value.ttl_left) == (None, approx(59))
     async with locks.lock("a"):  # A wait without a timeout would give up after 30 s of an outage.
         pass
     first, second = (r.getMessage() for r in caplog.records if r.levelno >= logging.WARNING)
-    assert "No locks are granted for another 60.0 s" in first
+    assert "grants no locks for another 60.0 s" in first
     assert "Still waiting for lock 'a'" in second
-    assert "the grace period" in second
+    assert "grace period" in second
 
 
 async def test_reservation_is_not_confirmed_during_the_grace_period(
@@ -202,7 +209,7 @@ async def test_reservation_does_not_outlast_the_grace_period(
         await redis.rename(f"replica:{key}", key)
     server.replication_id += 1
 
-    assert await locks.lock("b").try_acquire() is None  # This starts the grace period.
+    await assert_grace_period(locks, "b")  # This starts the grace period.
     await asyncio.sleep(grace_s + 0.01)
     proxy.heal()
     async with await waiter as third:
@@ -239,7 +246,7 @@ async def test_lock_is_not_handed_off_during_the_grace_period(
     previous_token = int((time.time() + 2) * 1e6)
     server.replication_id += 1
     if has_begun:
-        assert await rival.lock("b").try_acquire() is None
+        await assert_grace_period(rival, "b")
     if action == "break":
         assert await getattr(rival, kind)("a").break_lock()
     else:
@@ -268,7 +275,7 @@ async def test_ticket_is_adopted_only_after_the_grace_period(
     lease = await holder.lock("a").acquire()
     await lose_lock(server, redis)
     ticket = await lease.hand_over(within=60)
-    with pytest.raises(LockTimeout, match="grace period"):
+    with pytest.raises(ServerUnreachable, match="grace period"):
         await rival.adopt(ticket)
     await asyncio.sleep(GRACE_S)
     async with rival.adopt(ticket) as adopted:
@@ -484,9 +491,8 @@ async def test_new_primary_extends_only_after_the_sentinel_window(
     async with locks.lock("a") as lease:
         deployment.announce()
         await asyncio.sleep(0.6)
-        with pytest.raises(LockTimeout) as caught:
+        with pytest.raises(ServerUnreachable, match=f"for another {GRACE_S + 2:.1f} s"):
             await locks.lock("b").acquire(wait_timeout=0)
-        assert caught.value.ttl_left == approx(GRACE_S + 2)
         with pytest.raises(ServerUnreachable, match="leases cannot be extended"):
             await lease.extend()
         await asyncio.sleep(GRACE_S + 1)
@@ -566,7 +572,7 @@ async def test_service_named_memory_has_grace_periods(
     hosts = ",".join(f"127.0.0.1:{sentinel.port}" for sentinel in deployment.sentinels)
     url = f"redis+sentinel://{hosts}/memory?sentinel_protocol=2"
     async with LockClient.from_url(url, failover_grace=GRACE_S) as locks:
-        with pytest.raises(LockTimeout, match="grace period"):
+        with pytest.raises(ServerUnreachable, match="grace period"):
             await locks.lock("a").acquire(wait_timeout=0)
 
 
@@ -650,6 +656,5 @@ async def test_run_command_waits_for_the_grace_period(server: LockServer) -> Non
 
     arguments = ("-m", "aiodlock", "run", "--url", server.url, "--failover-grace", "20", "-n")
     code, _, stderr = await asyncio.to_thread(run_python, *arguments, "a", "--", "true")
-    assert code == 75
-    assert "no locks are granted for another" in stderr
-    assert "the grace period after a restart or failover" in stderr
+    assert code == 69
+    assert "grants no locks for another" in stderr

@@ -10,7 +10,6 @@ from typing import Final, NamedTuple
 from tests.support.redis.model import OnPublish, Reply, ServerError, _discard_message, _LockKeys
 from tests.support.redis.shared_model import SharedRedisModel
 
-MARKER_TTL_MS: Final = 315_360_000_000
 SENTINEL_WINDOW_MS: Final = 2_000
 
 
@@ -60,11 +59,10 @@ class GraceRedisModel(SharedRedisModel):
         is_new_term = marker_id != self.replication_id or client_epoch not in (b"", epoch)
         if is_new_term:
             epoch, stored_ms, number = client_epoch, b"0", b"%d" % self.now_us
-            self.put(key, b"", MARKER_TTL_MS)
         grace_ms = max(int(stored_ms), client_grace_ms)
         marker = b"%s:%s:%d:%s" % (self.replication_id, epoch, grace_ms, number)
-        self.replace_value(key, marker)
-        age_ms = MARKER_TTL_MS - self.ttl_left_ms(key)
+        self.put(key, marker, None)
+        age_ms = self.now_ms - int(number) // 1000
         window_ms = SENTINEL_WINDOW_MS if epoch else 0
         window_left_ms = window_ms - age_ms if epoch else 0
         return _Term(marker, grace_ms, window_left_ms, window_ms + grace_ms - age_ms)

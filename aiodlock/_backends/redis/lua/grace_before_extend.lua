@@ -15,7 +15,8 @@ do
 
   if window_left_ms > 0 then
     return redis.error_reply(string.format(
-      'NEWPRIMARY After a failover, leases cannot be extended for another %.0f ms', window_left_ms))
+      'NEWPRIMARY A grace period has just started, so leases cannot be extended for another %.0f ms',
+      window_left_ms))
   end
 end
 

@@ -4,15 +4,16 @@
 -- A "term" is a period during which the same server stays the primary and loses no data. The
 -- current term is recorded in a Redis key called the "marker", whose value has this format:
 --
---   "<replication ID>:<Sentinel epoch, or nothing>:<failover_grace in ms>:<unique number>"
+--   "<replication ID>:<Sentinel epoch, or nothing>:<failover_grace in ms>:<start in microseconds>"
 --
 -- Redis generates a new replication ID whenever it starts or is promoted. A marker that was
 -- replicated from another server, or loaded from disk, therefore never has the current ID.
+--
+-- The marker has no TTL. If it had one, the volatile-* eviction policies could evict it, which
+-- would start a grace period.
 
--- The marker key is created with a TTL of ten years that is never renewed, so its age can be
--- computed from its remaining TTL. If the key ever expires, the only effect is one unnecessary
--- grace period.
-local MARKER_TTL_MS = 315360000000
+-- include clock
+
 -- How long to wait after a Sentinel failover for all clients to stop using the old primary. Clients
 -- take at most 1750 ms (see `_MAX_CHECK_AGE_S` in sentinel.py), and the rest is a margin for clock
 -- drift.
@@ -34,8 +35,9 @@ end
 
 -- Return two delays in ms: the time until leases may be extended, and the time until locks may be
 -- acquired. A delay of zero or less means that the operation is already allowed.
-local function compute_delays(marker_key, epoch, grace_ms)
-  local age_ms = MARKER_TTL_MS - redis.call('PTTL', marker_key)
+local function compute_delays(marker, epoch, grace_ms)
+  local _, now_ms = read_clock()
+  local age_ms = now_ms - math.floor(string.match(marker, '%d+$') / 1000)
   local window_left_ms = epoch == '' and 0 or SENTINEL_WINDOW_MS - age_ms
   return window_left_ms, (epoch == '' and 0 or SENTINEL_WINDOW_MS) + grace_ms - age_ms
 end

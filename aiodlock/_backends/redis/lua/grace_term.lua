@@ -6,7 +6,6 @@
 -- (the time until leases may be extended) and `grace_left_ms` (the time until locks may be
 -- acquired).
 
--- include clock
 -- include grace_marker
 
 local client_grace_ms = tonumber(client_grace_str)
@@ -29,14 +28,14 @@ if marker_id ~= replication_id or (client_epoch ~= '' and client_epoch ~= epoch)
   local now_us = read_clock()
   epoch, grace_ms = client_epoch, client_grace_ms
   marker = string.format('%s:%s:%.0f:%.0f', replication_id, epoch, grace_ms, now_us)
-  redis.call('SET', marker_key, marker, 'PX', string.format('%.0f', MARKER_TTL_MS))
+  redis.call('SET', marker_key, marker)
 elseif client_grace_ms > grace_ms then
   -- This client has a longer `failover_grace` than the one stored on the server. Store the longer
   -- value, because the grace period must outlast every client's leases.
   grace_ms = client_grace_ms
   marker = string.format(
     '%s:%s:%.0f:%s', replication_id, epoch, grace_ms, string.match(marker, '%d+$'))
-  redis.call('SET', marker_key, marker, 'KEEPTTL')
+  redis.call('SET', marker_key, marker)
 end
 
-local window_left_ms, grace_left_ms = compute_delays(marker_key, epoch, grace_ms)
+local window_left_ms, grace_left_ms = compute_delays(marker, epoch, grace_ms)

@@ -158,7 +158,10 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         # On the client's first acquisition, wait for all nodes instead of just a majority, in order
         # to detect two addresses that point to the same server.
         first_round: VotingRound[Granted | Refused] = VotingRound(
-            len(self._nodes), timeout, wait_for_all=self._is_first_acquire
+            len(self._nodes),
+            timeout,
+            wait_for_all=self._is_first_acquire,
+            is_conclusive=lambda round_: round_.tally.outcome != "no" or bool(_find_holder(round_)),
         )
         selected = self._select_nodes()
         for index, node in enumerate(self._nodes):
@@ -177,8 +180,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             raise RuntimeError(
                 f"{self._duplicate_node_message}; list each server only once in LockClient.quorum()"
             )
-        if outcome == "no":
-            return _pick_most_common_refusal(first_round.get_replies(is_yes=False).values())
+        if outcome == "no" and (refusal := _find_holder(first_round)):
+            return refusal
         if outcome != "yes":
             raise self._make_round_error(first_round, _describe_acquire_reply)
         grants = [
@@ -243,14 +246,34 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     async def force_release(
         self, name: str, token: str, *, is_shared: bool, timeout: float
     ) -> ReleaseResult:
+        deadline, values = clock.now() + timeout, {}
         if tokens.is_cooldown(token):
-            # For a lock in cooldown, the caller passes "<owner token>/<fencing token>" as `token`.
-            # The nodes may store different fencing tokens, so match on the owner token alone.
-            token, is_shared = tokens.parse_owner_token(token), False
+            values, is_shared = await self._find_cooldown_values(name, token, timeout / 2), False
         contender = QuorumContender(name, token, len(self._nodes), is_shared=is_shared)
-        for node_state in contender.node_states:
+        for node, node_state in zip(self._nodes, contender.node_states, strict=True):
+            node_state.acquisition.token = values.get(node.label, token)
             node_state.needs_release = True
-        return await self._release_on_nodes(contender, timeout, None, retry=True)
+        return await self._release_on_nodes(contender, deadline - clock.now(), None, retry=True)
+
+    async def _find_cooldown_values(self, name: str, value: str, timeout: float) -> dict[str, str]:
+        """Return each node's value for the cooldown that one node stored as `value`.
+
+        All of a client's cooldowns have the same owner token, so a release must name the whole
+        value. That includes a fencing token, which can differ from node to node. The result is
+        empty if the cooldown has ended.
+        """
+        call = InspectCall(name, self._context.get_keys(name))
+        call.can_hedge = False
+        snapshot = await _retry_round(partial(self._inspect_once, call), timeout)
+        values = {
+            label: record.value
+            for label, vote in snapshot.votes.items()
+            if isinstance(vote, LockSnapshot)
+            for record in vote.holders
+            if record.owner_token == tokens.parse_owner_token(value)
+        }
+        is_replaced = any(each.fencing_token and each.value != value for each in snapshot.holders)
+        return values if value in values.values() and not is_replaced else {}
 
     async def _release_on_nodes(
         self,
@@ -607,11 +630,19 @@ def _parse_owner_token(value: str | None) -> str | None:
     return parsed.owner_token if parsed else value
 
 
-def _pick_most_common_refusal(results: Iterable[Granted | Refused]) -> Refused:
-    """Return a `Refused` result that names the holder reported by the most nodes."""
-    refusals = [refusal for refusal in results if isinstance(refusal, Refused)]
-    owner = _find_most_common(_parse_owner_token(refusal.value) for refusal in refusals)
-    return next(refusal for refusal in refusals if _parse_owner_token(refusal.value) == owner)
+def _find_holder(round_: VotingRound[Granted | Refused]) -> Refused | None:
+    """Return a refusal that names the lock's holder, or None if the vote is split.
+
+    Competing clients can each lock a minority of the nodes. They are all refused, although none of
+    them holds the lock. Readers do not compete, and each node may name a different one.
+    """
+    refusals = [reply for reply in round_.replies.values() if isinstance(reply, Refused)]
+    owners = [_parse_owner_token(refusal.value) or "" for refusal in refusals]
+    for refusal, owner in zip(refusals, owners, strict=True):
+        has_majority = owners.count(owner) >= round_.tally.majority
+        if has_majority or tokens.parse_access_mode(owner) == "reading":
+            return refusal
+    return None
 
 
 def _find_most_common(values: Iterable[str | None]) -> str | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Final, Generic, Literal, TypeVar
 
 _T = TypeVar("_T")
@@ -79,15 +80,25 @@ class VotingRound(Generic[_T]):
         timeout: The maximum duration of the round, in seconds.
         wait_for_all: Whether to wait out the grace period for the remaining nodes even if the
             outcome is already decided.
+        is_conclusive: Returns whether a round whose outcome is decided has all the replies that the
+            caller needs. If not, the round waits as with `wait_for_all`.
     """
 
-    def __init__(self, node_count: int, timeout: float, *, wait_for_all: bool = False) -> None:
+    def __init__(
+        self,
+        node_count: int,
+        timeout: float,
+        *,
+        wait_for_all: bool = False,
+        is_conclusive: Callable[[VotingRound[_T]], bool] = lambda _: True,
+    ) -> None:
         self.tally = VoteTally(node_count)
         self.replies: dict[int, _T] = {}
         """The replies of the nodes that voted, by node index."""
         self.votes: dict[int, bool] = {}
         self.errors: dict[int, Exception] = {}
         self._wait_for_all = wait_for_all
+        self._is_conclusive = is_conclusive
         self._loop = asyncio.get_running_loop()
         self._started_at = self._loop.time()
         # Store the deadline, because with uvloop it cannot always be read back from `_timer`.
@@ -133,7 +144,8 @@ class VotingRound(Generic[_T]):
         return {node: self.replies[node] for node, vote in self.votes.items() if vote is is_yes}
 
     def _finish_or_shorten_round(self) -> None:
-        if self.tally.pending == 0 or (self.tally.is_decided and not self._wait_for_all):
+        can_end = self.tally.is_decided and not self._wait_for_all and self._is_conclusive(self)
+        if self.tally.pending == 0 or can_end:
             self._finish()
         elif self.tally.has_majority_replied and not self._is_deadline_shortened:
             self._is_deadline_shortened = True
