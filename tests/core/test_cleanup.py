@@ -206,3 +206,20 @@ async def test_close_releases_thousands_of_leases_on_a_real_server(
     await client.aclose()
     assert await is_clean(redis)
     assert ({lease.state for lease in leases}, logged_warnings(caplog)) == ({"released"}, [])
+
+
+@pytest.mark.parametrize("gives_up", ["after the last retry", "when the client closes"])
+async def test_release_that_is_given_up_logs_its_last_error(
+    client: LockClient, spy: ReleaseSpy, caplog: pytest.LogCaptureFixture, gives_up: str
+) -> None:
+    lease = await client.lock("a").acquire()
+    spy.errors["a"] = TransientError("request timed out")
+    with pytest.raises(ServerUnreachable):
+        await lease.release()
+    spy.errors["a"] = NotAllowedError("WRONGPASS")
+    await asyncio.sleep(5)
+    assert logged_warnings(caplog) == []
+    await (asyncio.sleep(60) if gives_up == "after the last retry" else client.aclose())
+    assert logged_warnings(caplog) == [
+        "Failed to release lock 'a', which may stay held until it expires: WRONGPASS"
+    ]

@@ -857,3 +857,18 @@ async def test_greedy_holder_alternates_with_a_waiter(
     await asyncio.gather(work(0), work(1))
     # At the start and at the end, one task may have no competitor.
     assert all(a != b for a, b in itertools.pairwise(order[1:39])), order
+
+
+@pytest.mark.parametrize("outage_s", [0.05, 1.0])
+async def test_outage_after_a_recent_refusal_is_not_reported_as_a_busy_lock(
+    redis: Redis, server: LockServer, outage_s: float
+) -> None:
+    await redis.set(key_for("a"), "another holder", px=60_000)
+    async with proxied_client(server) as (_, waiter):
+        attempt = asyncio.ensure_future(waiter.lock("a").try_acquire(wait_timeout=1.5))
+        await asyncio.sleep(1.5 - outage_s)
+        server.kill()
+        with pytest.raises(ServerUnreachable):
+            await attempt
+        server.restart()
+        await asyncio.sleep(2)

@@ -52,6 +52,7 @@ from tests.integrations.fastapi_apps import (
     make_streaming_app,
     serve_app,
 )
+from tests.support.internals import make_still_queued_error
 from tests.support.polling import wait_until
 from tests.support.redis.keys import leftover_keys
 from tests.support.servers import redis as redis_servers
@@ -458,6 +459,18 @@ async def test_handler_exception_takes_precedence_over_lost_lease(
     response = await site.get("/42")
     assert (response.status_code, response.json()) == (402, {"detail": "no money"})
     await wait_until(partial(_is_free, redis))
+
+
+async def test_timeout_of_a_lock_that_was_never_requested_gets_503(
+    app: FastAPI, site: RunningApp
+) -> None:
+    @app.get("/{name}")
+    async def handler(name: str) -> None:
+        raise LockTimeout("busy") if name == "mock" else make_still_queued_error(name, 1, 0)
+
+    response = await site.get("/report")
+    assert (response.status_code, response.headers["Retry-After"]) == (503, "1")
+    assert (await site.get("/mock")).status_code == 423
 
 
 async def test_lock_timeout_inside_handler_gets_423(

@@ -336,6 +336,58 @@ async def test_failed_tick_is_retried_across_instances_until_grace_ends(
     assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
+@pytest.mark.parametrize("fault", ["cancellation", "partition"])
+async def test_waiting_instance_takes_over_a_run_that_has_lasted_longer_than_grace(
+    service: CronService, make_client: MakeClient, proxy: ChaosProxy, fault: str
+) -> None:
+    service.body = lambda _: asyncio.sleep(60)
+    first = service.start(HOURLY, make_client(proxy.url), grace=3, ttl=6, skew_s=0.5)
+    for _ in range(2):
+        service.start(HOURLY, grace=3, ttl=6)
+    await service.run_until("03:00:40")
+    if fault == "cancellation":
+        first.cancel()
+    else:
+        proxy.black_hole()
+    await service.run_until("03:03:00")
+    proxy.heal()
+    assert service.ticks == ["03:00"] * 2
+    assert 40 <= service.delays_s[1] < 47
+
+
+async def test_outage_during_a_run_does_not_let_a_waiting_instance_start_it_late(
+    service: CronService, server: Any
+) -> None:
+    service.body = lambda _: asyncio.sleep(60)
+    service.start_three(HOURLY, grace=3, ttl=6)
+    await service.run_until("03:00:10")
+    server.kill()
+    await service.run_until("03:01:00")
+    server.restart()
+    await service.run_until("03:01:30")
+    assert service.ticks == ["03:00"]
+
+
+async def test_waiting_for_one_run_does_not_let_the_next_start_late(service: CronService) -> None:
+    service.body = lambda _: asyncio.sleep(70)
+    service.start_three(EVERY_MINUTE, grace=3)
+    await service.run_until("03:01:50")
+    assert service.ticks == ["03:00"]
+
+
+async def test_hung_run_is_logged_once_when_the_next_tick_is_skipped(
+    service: CronService, caplog: pytest.LogCaptureFixture
+) -> None:
+    service.body = lambda _: asyncio.Event().wait()
+    service.start_three(EVERY_MINUTE, grace=5)
+    await service.run_until("03:01:04")
+    assert logged_warnings(caplog) == []
+    await service.run_until("03:04:00")
+    (warning,) = logged_warnings(caplog)
+    assert warning.startswith("Job 'n' is still running after 65.0 s")
+    assert "max_hold" in warning
+
+
 async def test_retry_delay_does_not_delay_the_next_tick(service: CronService) -> None:
     service.set_clock("03:00")
     service.body = lambda _: asyncio.sleep(1 / (len(service.runs) - 1))

@@ -677,3 +677,21 @@ async def test_job_survives_killed_and_paused_processes(server: LockServer) -> N
         await wait_until(lambda: count("done") >= completed + 2)
     assert not any(instance.exited_early for instance in job.instances)
     assert [a for a, _ in job.overlaps if not a.was_paused] == []
+
+
+async def test_run_is_logged_once_if_it_outlasts_two_intervals(
+    locks: LockClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    durations = iter([15, 15, 1000])
+
+    async def work() -> None:
+        await asyncio.sleep(next(durations))
+
+    job = asyncio.create_task(locks.run("n", work, every=10))
+    await asyncio.sleep(49)
+    assert traffic.logged_warnings(caplog) == []
+    await asyncio.sleep(100)
+    (warning,) = traffic.logged_warnings(caplog)
+    assert warning.startswith("Job 'n' is still running after 20.0 s")
+    job.cancel()
+    await asyncio.wait([job])

@@ -27,7 +27,7 @@ from tests.backends.redis.test_sentinel_failover import SentinelDeployment
 from tests.conftest import MakeClient
 from tests.support.cli_runner import CliRunner
 from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
-from tests.support.internals import _grace, _keys
+from tests.support.internals import AcquireLimits, RedisBackend, _grace, _keys
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.grace_model import GraceRedisModel
@@ -153,6 +153,36 @@ async def test_nothing_is_granted_during_the_grace_period(
     started_at = time.monotonic()
     async with getattr(holder, kind)("a"):
         assert time.monotonic() - started_at == approx(GRACE_S)
+
+
+@pytest.mark.parametrize("wait_timeout", [0, 1])
+async def test_grace_period_is_an_error_for_every_kind_of_acquisition(
+    holder: LockClient, server: Any, wait_timeout: float
+) -> None:
+    server.replication_id += 1
+    for lock in (holder.lock("a"), holder.reader("b"), holder.semaphore("c", permits=2)):
+        with pytest.raises(ServerUnreachable, match="grace period"):
+            await lock.try_acquire(wait_timeout=wait_timeout)
+    with pytest.raises(ServerUnreachable, match="grace period"):
+        async with holder.all("a", "d", wait_timeout=wait_timeout):
+            pass
+
+
+async def test_waiters_inside_the_client_report_the_grace_period_until_it_ends(
+    server: Any, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RedisBackend, "acquire_limits", AcquireLimits(10, 1))
+    server.replication_id = 1
+    locks = make_client(failover_grace=GRACE_S)
+    first, *others = (asyncio.ensure_future(locks.lock("a").acquire()) for _ in range(4))
+    await asyncio.sleep(1)
+    await assert_grace_period(locks)
+    lease = await first
+    assert await locks.lock("a").try_acquire() is None
+    for task in others:
+        task.cancel()
+    await asyncio.wait(others)
+    await lease.release()
 
 
 async def test_waiters_report_the_grace_period_and_outlast_it(
@@ -513,7 +543,8 @@ async def test_returning_to_the_same_server_starts_a_grace_period(
         sentinel.epoch = 2
     await asyncio.sleep(0.6)
     deployment.old.resume()
-    assert await attempt is None
+    with pytest.raises(ServerUnreachable, match="grace period"):
+        await attempt
 
 
 async def test_primary_is_used_only_while_a_majority_names_it(
@@ -577,6 +608,22 @@ async def test_service_named_memory_has_grace_periods(
 
 
 # A real server
+
+
+@pytest.mark.realtime
+async def test_eviction_of_volatile_keys_starts_no_grace_period() -> None:
+    async with (
+        lock_server("--maxmemory-policy", "volatile-lru") as server,
+        Redis.from_url(server.url) as redis,
+        LockClient.from_url(server.url, failover_grace=60) as locks,
+    ):
+        await end_grace_period(locks, redis)
+        await redis.set("cached", "value", ex=600)
+        await redis.config_set("maxmemory", 1)  # Evicts every key that has a TTL.
+        await redis.config_set("maxmemory", 0)
+        assert not await redis.exists("cached")
+        async with locks.lock("a", wait_timeout=0):
+            assert await redis.pttl(KEYS.lock) > 0
 
 
 @pytest.mark.realtime
