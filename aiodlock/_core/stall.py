@@ -7,8 +7,9 @@ probe does not run, that loop is blocked, and the guard extends the leases in pl
 The two threads share only the following state, which a mutex protects:
 
 - The guard's set of leases, its probe, and whether it was stopped.
-- Each lease's deadline, and the reason and the error to report when that deadline passes.
+- Each lease's deadline, and the reason to report when that deadline passes.
 
+Either thread may also replace the error of a lease's last extension, which only messages use.
 Everything else about a lease belongs to the client's event loop. In particular, the guard never
 marks a lease as lost and never calls an observer. It only moves the deadline.
 
@@ -43,7 +44,7 @@ from types import FrameType
 from typing import Final
 
 from . import background_loop, clock, tokens
-from .backend import Backend, BackendFactory, NotOwned, has_timed_out
+from .backend import Backend, BackendFactory, NotOwned
 from .controller import LeaseController
 from .errors import LockError, LostReason, TransientError
 from .state import ExtendRequest, LeaseStateMachine
@@ -151,7 +152,6 @@ class SharedStateMachine(LeaseStateMachine):
                 self._expiry_reason = self.classify_loss(response.value)
                 self.deadline = min(self.deadline, clock.now())
                 return
-            self.failure = None
             self._advance(min(response, self._max_hold_deadline))
             if request.is_last:
                 self._expiry_reason = LostReason.MAX_HOLD
@@ -382,8 +382,6 @@ class StallGuard:
         finally:
             for lease in batch:
                 self._retry_at.pop(lease.controller, None)
-        request_timeout = batch[0].controller.options.request_timeout
-        is_timeout = has_timed_out(sent_at, min(timeout, request_timeout))
         for lease, response in zip(batch, responses, strict=True):
             async with _locked_async():
                 # The client may have released the lease while the request was in flight. The server
@@ -391,8 +389,9 @@ class StallGuard:
                 if lease.controller not in self._leases:
                     continue
                 if isinstance(response, LockError | TransientError):
-                    lease.machine.record_failure(response, is_timeout=is_timeout)
+                    lease.controller.failures.choose(response, sent_at, timeout)
                 else:
+                    lease.controller.failures.error = None
                     lease.machine.apply_guard_response(response, lease.request)
             if isinstance(response, NotOwned):
                 with contextlib.suppress(RuntimeError):  # The loop has just been closed.

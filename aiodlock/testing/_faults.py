@@ -155,7 +155,8 @@ async def server_unreachable(
             controller._machine.shorten(seconds)
             if controller.options.auto_extend:
                 controller.begin_extension(controller.options.ttl)
-                controller.mark_at_risk(TransientError(message), is_timeout=False)
+                controller.failures.error = TransientError(message)
+                controller.mark_at_risk()
             # The lease now expires earlier, but the watchdog's timer is still set for the original
             # deadline. Add a timer for the new deadline.
             runtime.loop.call_later(

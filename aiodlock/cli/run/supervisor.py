@@ -234,7 +234,7 @@ def _describe_stop_reason(lease: Lease, lost_task: asyncio.Task[LostReason | Non
     if lost_task.done() and (reason := lost_task.result()) is not None:
         return str(controller.make_lost_error(reason))
     explanation = (
-        f"it could not be extended{describe_failure(controller.failure)}"
+        f"it could not be extended{describe_failure(controller.failures.error)}"
         if controller.should_keep_extending()
         else "of the --max-hold limit"
     )
