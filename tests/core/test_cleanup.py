@@ -22,7 +22,7 @@ from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.holders import warm_up
 from tests.support.internals import AcquireLimits, RedisBackend, TransientError, _cleanup
-from tests.support.redis.keys import is_clean, key_for
+from tests.support.redis.keys import is_clean, leftover_keys
 from tests.support.redis.traffic import logged_warnings
 from tests.support.timing import approx_s
 
@@ -222,6 +222,7 @@ async def test_shard_that_is_down_does_not_stop_the_releases_on_other_shards(
     monkeypatch.setattr(RedisBackend, "get_shard", lambda _, name: "down" if name in down else "up")
     spy.errors = dict.fromkeys(down, TransientError("request timed out"))
     await client.aclose()
+<<<<<<< ours
     assert [lease.name for lease in leases if await redis.exists(key_for(lease.name))] == down
 
 
@@ -240,3 +241,6 @@ async def test_release_that_is_given_up_logs_its_last_error(
     assert logged_warnings(caplog) == [
         "Failed to release lock 'a', which may stay held until it expires: WRONGPASS"
     ]
+=======
+    assert set(await leftover_keys(redis)) == {f"aiodlock:{{{name}}}" for name in down}
+>>>>>>> theirs
