@@ -222,8 +222,7 @@ async def test_shard_that_is_down_does_not_stop_the_releases_on_other_shards(
     monkeypatch.setattr(RedisBackend, "get_shard", lambda _, name: "down" if name in down else "up")
     spy.errors = dict.fromkeys(down, TransientError("request timed out"))
     await client.aclose()
-<<<<<<< ours
-    assert [lease.name for lease in leases if await redis.exists(key_for(lease.name))] == down
+    assert set(await leftover_keys(redis)) == {f"aiodlock:{{{name}}}" for name in down}
 
 
 @pytest.mark.parametrize("gives_up", ["after the last retry", "when the client closes"])
@@ -241,6 +240,3 @@ async def test_release_that_is_given_up_logs_its_last_error(
     assert logged_warnings(caplog) == [
         "Failed to release lock 'a', which may stay held until it expires: WRONGPASS"
     ]
-=======
-    assert set(await leftover_keys(redis)) == {f"aiodlock:{{{name}}}" for name in down}
->>>>>>> theirs
