@@ -123,8 +123,8 @@ async def test_wait_timeout_is_honored_during_an_outage(
 ) -> None:
     """`wait_timeout` covers connecting and all requests, plus the time for the last attempt.
 
-    A waiter that recently saw the holder raises LockTimeout. The others raise ServerUnreachable and
-    never return None. A single attempt is limited by `request_timeout`.
+    A waiter that recently saw the holder raises LockTimeout if it only ran out of time. The others
+    raise ServerUnreachable and never return None. A single attempt is limited by `request_timeout`.
     """
     # A refused connection is retried, and the last attempt may begin just as the timeout ends.
     single_s = 0.25 + (LAST_ATTEMPT_S if kind == "refusing" else 0)
@@ -147,10 +147,11 @@ async def test_wait_timeout_is_honored_during_an_outage(
                 ),
             }
             await traffic.run_concurrently(cases)
-            with pytest.raises(LockTimeout) as caught:
+            expected = ServerUnreachable if kind == "refusing" else LockTimeout
+            with pytest.raises(expected) as caught:
                 await held
     assert 0.5 <= round(held_for.elapsed_s, 3) <= 0.5 + LAST_ATTEMPT_S
-    assert caught.value.holder == "another library"
+    assert kind == "refusing" or "held by another library" in str(caught.value)
     for locks in (new, connected, polling, single):
         await locks.aclose()  # Waits for the background cleanup.
 
