@@ -571,7 +571,7 @@ async def test_guard_survives_signals_to_its_process_group(server: LockServer) -
 
 # A command that exits on SIGTERM, but leaves behind a child that ignores it.
 LEAVES_CHILD_BEHIND = ("sh", "-c", "sh -c 'trap \"\" TERM; echo $PPID $$; sleep 600' & wait")
-LOCAL_EXPIRY_MESSAGE = "it could not be extended; sending SIGTERM to the command, then SIGKILL in"
+LOCAL_EXPIRY_MESSAGE = "because it could not be extended"
 
 
 @pytest.mark.parametrize(

@@ -60,13 +60,14 @@ async def test_command_is_killed_before_the_next_holder_starts(
 
 
 async def test_command_gets_a_third_of_the_ttl_to_exit_when_the_server_is_down(
-    server: LockServer, locks: LockClient
+    server: LockServer, locks: LockClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     lease = await locks.lock("n", ttl=3).acquire()
     child, deadline = StubbornChild(), lease.remaining
     server.kill()
     assert await _supervise(cast(_run_process.ChildProcess, child), lease) is None
     assert child.signals == pytest.approx({"TERM": deadline - 1, "KILL": deadline - 0.1}, abs=0.001)
+    assert "could not be extended. The last error while extending the lease was" in caplog.text
     await lease.wait_lost()
 
 

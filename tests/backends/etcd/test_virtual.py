@@ -155,6 +155,16 @@ async def test_wait_too_short_to_join_the_queue_raises_lock_timeout(fake: FakeEt
             await locks.lock("a").acquire(wait_timeout=1)
 
 
+async def test_error_after_a_recent_refusal_is_not_reported_as_a_busy_lock(fake: FakeEtcd) -> None:
+    async with create_client() as other_locks, create_client() as locks, other_locks.lock("a"):
+        attempt = asyncio.ensure_future(locks.lock("a").try_acquire(wait_timeout=1))
+        await asyncio.sleep(0.5)
+        fake.members[0].overrides["/v3/"] = {"code": 14, "message": "etcdserver: no leader"}
+        with pytest.raises(ServerUnreachable, match="no leader"):
+            await attempt
+        fake.members[0].overrides.clear()
+
+
 async def test_close_sends_releases_that_timed_out_in_the_batch_queue(
     fake: FakeEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:

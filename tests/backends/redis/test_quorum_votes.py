@@ -10,6 +10,8 @@ from aiodlock import LockTimeout, QuorumError
 from tests.mutation.mutant import script_sha
 from tests.support.servers.quorum import KEY, QuorumNodes, skew_fencing_counters, warm_up
 
+pytestmark = pytest.mark.virtual
+
 
 async def split_nodes(nodes: QuorumNodes) -> None:
     """Act like two competing clients that have each locked a minority of the nodes."""
