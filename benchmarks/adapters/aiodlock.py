@@ -59,7 +59,9 @@ class FailoverGraceAdapter(AiodlockAdapter):
             await self._locks.lock("start the grace period").try_acquire()
         async with Redis.from_url(config.url) as redis:
             key = keys.build_marker_key(PREFIX)
-            await redis.set(key, (await redis.get(key)).rpartition(b":")[0] + b":0")
+            marker = await redis.get(key)
+            assert isinstance(marker, bytes)
+            await redis.set(key, marker.rpartition(b":")[0] + b":0")
 
 
 class MaxStallAdapter(AiodlockAdapter):

@@ -24,6 +24,7 @@ from aiodlock import (
     LockClient,
     LockTimeout,
     Observer,
+    QuorumError,
     ServerUnreachable,
 )
 from tests.simulation.lease_checker import AcquireAttempt, LeaseChecker, LeaseRecord
@@ -151,7 +152,9 @@ class LockOperation:
             await self._run_with_random_cancel(action)
         except (LockTimeout, ServerUnreachable, TimeoutError) as error:
             outcome = type(error).__name__
-            if isinstance(error, ServerUnreachable) and self._attempt is not None:
+            # Competing clients can split the vote of a quorum even without a fault.
+            is_split = isinstance(error, QuorumError) and error.outcome == "undecided"
+            if isinstance(error, ServerUnreachable) and not is_split and self._attempt is not None:
                 self._checker.check_unreachable(self._attempt)
         except LeaseLostError as error:
             outcome = error.reason.name
