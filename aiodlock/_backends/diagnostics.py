@@ -25,12 +25,8 @@ def classify_latency(latencies_s: Sequence[float], config: DiagnosticsConfig) ->
     )
     if worst_s >= min(config.ttl / 3, config.request_timeout):
         return "too-slow", detail
-    return "slow" if worst_s >= compute_slow_threshold(config) else "latency", detail
-
-
-def compute_slow_threshold(config: DiagnosticsConfig) -> float:
-    """Return the latency, in seconds, at or above which a request is reported as slow."""
-    return min(config.ttl / 10, config.request_timeout / 2)
+    is_slow = worst_s >= min(config.ttl / 10, config.request_timeout / 2)
+    return "slow" if is_slow else "latency", detail
 
 
 def format_seconds(duration: float) -> str:

@@ -20,10 +20,8 @@ from tests.support.internals import (
     DiagnosticsConfig,
     Finding,
     GraceStatus,
-    KeyScanResult,
     ServerFacts,
     Severity,
-    SlowCommand,
     _doctor_checks,
     build_findings,
     classify_error,
@@ -34,7 +32,6 @@ from tests.support.internals import (
     get_worst_severity,
     has_reachable_majority,
     parse_info,
-    parse_replicas,
     run_checks,
     run_quorum_checks,
 )
@@ -72,21 +69,16 @@ def make_healthy_facts(address: str = "redis://good:6379") -> ServerFacts:
         info=parse_info(HEALTHY_INFO),
         config={
             "appendfsync": "always",
-            "busy-reply-threshold": "5000",
-            "client-output-buffer-limit": "normal 0 0 0 slave 0 0 0 pubsub 33554432 8388608 60",
             "min-replicas-max-lag": "10",
             "min-replicas-to-write": "0",
             "save": "",
-            "timeout": "0",
         },
         clock=ClockOffset(0.01, 0.001),
-        clock_later=ClockOffset(0.011, 0.001),
         denied={},
         write_error="",
         message_delays_s=[0.001],
         latencies_s=[0.001, 0.002],
         sentinel_count=0,
-        key_scan=KeyScanResult(key_count=3),
     )
     facts.info.update(run_id=address, master_replid=address)
     return facts
@@ -140,23 +132,17 @@ def combine(*changes: FactsMutator) -> FactsMutator:
     return change
 
 
-def with_replica(state: str = "online", lag: int = 0, **settings: str) -> FactsMutator:
-    replica = f"ip=10.0.0.7,port=6379,state={state},offset=1,lag={lag}"
-
-    def change(facts: ServerFacts) -> None:
-        facts.info.update(connected_slaves="1", slave0=replica, min_slaves_good_slaves="1")
-        facts.replicas = parse_replicas(facts.info)
-
-    return combine(change, with_config(min_replicas_to_write="1"), with_config(**settings))
+def with_replica(**settings: str) -> FactsMutator:
+    return combine(
+        with_info(connected_slaves="1", min_slaves_good_slaves="1"),
+        with_config(min_replicas_to_write="1"),
+        with_config(**settings),
+    )
 
 
 def with_cluster(ok: str = "16384", state: str = "ok", nodes: str = "1") -> FactsMutator:
     data = {"cluster_state": state, "cluster_slots_ok": ok, "cluster_known_nodes": nodes}
     return combine(with_info(cluster_enabled="1", server_mode="cluster"), with_fields(cluster=data))
-
-
-def with_orphaned_keys(**fields: Any) -> FactsMutator:
-    return with_fields(key_scan=KeyScanResult(**{"key_count": 7, **fields}))
 
 
 NO_CHANGE: FactsMutator = combine()
@@ -200,18 +186,13 @@ CASES: dict[str, tuple[FactsMutator, FactsMutator]] = {
         combine(with_replica(), with_info(min_slaves_good_slaves="0")),
         combine(with_replica(), with_info(min_slaves_good_slaves="1")),
     ),
-    "replica-lag": (with_replica(lag=6), with_replica(lag=5)),
     "split-brain-risk": (with_replica(min_replicas_to_write="0"), with_replica()),
     "failover-grace": (with_fields(grace=GraceStatus(30, 0)), NO_CHANGE),
     "grace-period": (with_fields(grace=GraceStatus(30, 12)), with_fields(grace=GraceStatus(30, 0))),
     "async-replication": (with_replica(), NO_CHANGE),
-    "clock-step": (
-        with_fields(clock_later=ClockOffset(3.0, 0.001)),
-        with_fields(clock_later=ClockOffset(0.1, 0.001)),
-    ),
     "clock-offset": (
-        with_fields(clock=ClockOffset(1.1, 0.05), clock_later=None),
-        with_fields(clock=ClockOffset(-1.1, 0.2), clock_later=None),
+        with_fields(clock=ClockOffset(1.1, 0.05)),
+        with_fields(clock=ClockOffset(-1.1, 0.2)),
     ),
     "missing-permissions": (
         with_fields(denied={"+eval": "NOPERM"}),
@@ -233,36 +214,10 @@ CASES: dict[str, tuple[FactsMutator, FactsMutator]] = {
     ),
     "too-slow": (with_fields(latencies_s=[0.001, 2.0]), with_fields(latencies_s=[1.999])),
     "slow": (with_fields(latencies_s=[0.001, 1.0]), with_fields(latencies_s=[0.999])),
-    "slow-commands": (
-        with_fields(slow_commands=[SlowCommand("KEYS", 1.0, 60)]),
-        with_fields(slow_commands=[SlowCommand("KEYS", 1.0, 3601), SlowCommand("KEYS", 0.9, 60)]),
-    ),
-    "script-limit": (with_config(busy_reply_threshold="0"), with_config(busy_reply_threshold="1")),
-    "invalid-counter": (
-        with_orphaned_keys(invalid_counters=["aiodlock:{240053}:fence"]),
-        with_orphaned_keys(),
-    ),
-    "no-ttl": (with_orphaned_keys(no_ttl=["aiodlock:{a}"]), with_orphaned_keys()),
-    "not-a-lock": (with_orphaned_keys(wrong_type=["aiodlock:{a}"]), with_orphaned_keys()),
-    "foreign-locks": (with_orphaned_keys(foreign=["aiodlock:{a}"]), with_orphaned_keys()),
-    "abandoned-queues": (
-        with_orphaned_keys(abandoned_queues=["aiodlock:{a}:queue"]),
-        with_orphaned_keys(),
-    ),
-    "unrecognized-keys": (with_orphaned_keys(unrecognized=["aiodlock:a"]), with_orphaned_keys()),
-    "incomplete-scan": (
-        with_orphaned_keys(is_complete=False),
-        with_orphaned_keys(key_count=100_000),
-    ),
     "connections-near-limit": (
         with_info(connected_clients="9000"),
         with_info(connected_clients="8999"),
     ),
-    "small-pubsub-buffer": (
-        with_config(client_output_buffer_limit="normal 0 0 0 pubsub 1048575 0 0"),
-        with_config(client_output_buffer_limit="normal 1 1 1 pubsub 0 0 0"),
-    ),
-    "idle-timeout": (with_config(timeout="300"), with_config(timeout="0")),
 }
 
 
@@ -286,7 +241,7 @@ def test_healthy_server_has_only_ok_findings() -> None:
 def test_checks_do_not_guess_unavailable_facts() -> None:
     """Partial facts, such as AOF with an unknown fsync policy, produce no finding either."""
     facts = ServerFacts(
-        "x", unavailable={"INFO": "NOPERM", "CONFIG GET": "NOPERM", "SCAN": "NOPERM"}
+        "x", unavailable={"INFO": "NOPERM", "CONFIG GET": "NOPERM", "PING": "NOPERM"}
     )
     assert [one.kind.id for one in build_findings(run_checks(facts, PLAN))] == ["check-skipped"] * 3
     without_config: FactsMutator = lambda facts: facts.config.clear()  # noqa: E731
@@ -482,34 +437,34 @@ def collect_findings(*changes: FactsMutator) -> list[Finding]:
 def test_text_fits_into_80_columns_with_the_worst_first(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     change = combine(
-        with_orphaned_keys(
-            no_ttl=["aiodlock:{" + "x" * 200 + "}"], unrecognized=["aiodlock:ä\udcff\x1b[31m"]
-        ),
+        with_fields(message_error="x" * 200, sharded_pubsub_error="aiodlock:ä\udcff\x1b[31m"),
         with_info(maxmemory_policy="allkeys-lru"),
-        with_config(timeout="5"),
+        with_config(appendfsync="everysec"),
     )
     text = format_text(collect_findings(change), PLAN, use_color=False)
     assert max(map(len, text.splitlines())) < 80
     heads = re.findall(r"^(\w+: [\w-]+) \(", text, re.MULTILINE)
     assert heads == [
         "danger: eviction-enabled",
-        "warning: no-ttl",
-        "note: unrecognized-keys",
-        "note: idle-timeout",
+        "warning: no-notifications",
+        "note: fsync-everysec",
+        "note: broadcast-notifications",
     ]
-    assert r"aiodlock:ä\xff\x1b[31m" in text
+    assert r"aiodlock:ä\udcff\x1b[31m" in text
     assert text.endswith("1 danger, 1 warning, 2 notes")
 
 
 def test_text_of_several_servers_explains_a_kind_once() -> None:
     """Each server gets its own table, and the explanation lists the affected servers."""
     text = format_text(
-        collect_findings(with_config(timeout="5"), with_config(timeout="5")), PLAN, use_color=False
+        collect_findings(with_config(appendfsync="everysec"), with_config(appendfsync="everysec")),
+        PLAN,
+        use_color=False,
     )
     places = {one.address for one in collect_findings(NO_CHANGE, NO_CHANGE)}
     assert f"\n  at   {', '.join(sorted(places))}\n" in text
-    assert text.count("timeout 5 s") == 2
-    assert text.count("note: idle-timeout (connections)") == 1
+    assert text.count("AOF enabled, appendfsync everysec") == 2
+    assert text.count("note: fsync-everysec (persistence)") == 1
     assert text.count("  result\n") == 2
     assert format_text(collect_findings(NO_CHANGE), PLAN, use_color=False).endswith(
         "no problems found"
@@ -518,7 +473,7 @@ def test_text_of_several_servers_explains_a_kind_once() -> None:
 
 def test_json_includes_explanation_and_remedy_for_every_finding() -> None:
     found = [
-        *collect_findings(with_config(timeout="5")),
+        *collect_findings(with_config(appendfsync="everysec")),
         *build_findings(run_quorum_checks(make_quorum_facts(count=4))),
     ]
     data = json.loads(format_json(found, PLAN, 0))
@@ -526,14 +481,14 @@ def test_json_includes_explanation_and_remedy_for_every_finding() -> None:
     assert len(data["findings"]) == len(found)
     by_kind = {one["kind"]: one for one in data["findings"]}
     assert by_kind["even-nodes"]["server"] is None
-    assert by_kind["idle-timeout"] == {
+    assert by_kind["fsync-everysec"] == {
         "server": FIRST_NODE_URL,
-        "check": "connections",
-        "kind": "idle-timeout",
+        "check": "persistence",
+        "kind": "fsync-everysec",
         "severity": "note",
-        "seen": "timeout 5 s",
-        "why": FINDING_KINDS["idle-timeout"].why,
-        "remedy": FINDING_KINDS["idle-timeout"].remedy,
+        "seen": "AOF enabled, appendfsync everysec",
+        "why": FINDING_KINDS["fsync-everysec"].why,
+        "remedy": FINDING_KINDS["fsync-everysec"].remedy,
     }
 
 

@@ -32,7 +32,6 @@ from tests.support.internals import (
 from tests.support.polling import wait_until
 from tests.support.processes.base import PythonProcess
 from tests.support.proxy import ChaosProxy
-from tests.support.redis.keys import counter_key
 from tests.support.redis.script_check import check_script
 from tests.support.servers import redis as redis_servers
 from tests.support.servers.redis import (
@@ -116,12 +115,15 @@ async def test_healthy_server_passes_and_is_not_modified() -> None:
         assert (code, err, result.bad) == (0, "", {})
         assert set(result.ok) == {
             *("server", "memory", "persistence", "failover", "clock", "permissions"),
-            *("notifications", "latency", "cleanup", "connections"),
+            *("notifications", "latency", "connections"),
         }
         used = await redis_servers.get_info(server, "commandstats")
         assert await execute_command(server, "CONFIG", "GET", "*") == before
         assert await list_keys(server) == []
-        assert not {"cmdstat_keys", "cmdstat_config|set", "cmdstat_monitor"} & used.keys()
+        assert (
+            not {"cmdstat_keys", "cmdstat_scan", "cmdstat_config|set", "cmdstat_monitor"}
+            & used.keys()
+        )
 
 
 async def test_probe_key_is_removed_after_connection_loss(
@@ -143,39 +145,11 @@ async def test_probe_key_is_removed_after_connection_loss(
     assert 0 < await redis.pttl(key) <= 5000
 
 
-async def test_locks_in_use_are_not_reported_as_leftovers() -> None:
-    """Covers exclusive, shared, contended and released locks."""
-    async with (
-        healthy_server() as server,
-        redis_servers.admin_client(server) as redis,
-        LockClient.from_url(server.url) as locks,
-    ):
-        async with locks.lock("released"):
-            pass
-        async with locks.lock("held"), locks.reader("read"), locks.semaphore("s", permits=2):
-            waiting = asyncio.create_task(locks.lock("held").acquire())
-            await wait_until(lambda: redis.exists("aiodlock:{held}:queue"))
-            result = await run_doctor(server.url)
-        await (await waiting).release()
-    assert (result.code, result.bad) == (0, {})
-    assert result.ok["cleanup"].startswith("11 keys")
-
-
 # Misconfigured servers
 
 
-CACHE_OPTIONS = (
-    *("--maxmemory", "10mb", "--maxmemory-policy", "allkeys-lru", "--timeout", "60"),
-    *("--client-output-buffer-limit", "pubsub 1kb 1kb 1", "--maxclients", "10"),
-    *("--lua-time-limit", "0"),
-)
-CACHE_FINDINGS = {
-    "eviction-enabled": "allkeys-lru",
-    "aof-disabled": "persistence is disabled",
-    "idle-timeout": "",
-    "small-pubsub-buffer": "",
-    "script-limit": "",
-}
+CACHE_OPTIONS = ("--maxmemory", "10mb", "--maxmemory-policy", "allkeys-lru")
+CACHE_FINDINGS = {"eviction-enabled": "allkeys-lru", "aof-disabled": "persistence is disabled"}
 
 
 @pytest.mark.parametrize(
@@ -230,7 +204,7 @@ async def test_primary_replica_and_sentinel_get_distinct_findings() -> None:
 
 
 async def test_primary_with_too_few_replicas_is_reported() -> None:
-    """The primary rejects all writes, and a replica that has just connected is lagging."""
+    """The primary rejects all writes, even after a replica has connected but not yet synced."""
     options = ("--min-replicas-to-write", "1", "--repl-diskless-sync-delay", "60")
     async with healthy_server(*options) as primary:
         alone = await run_doctor(primary.url)
@@ -239,8 +213,7 @@ async def test_primary_with_too_few_replicas_is_reported() -> None:
             behind = await run_doctor(primary.url)
     assert (alone.code, alone.kinds) == (2, {"too-few-replicas", "writes-rejected"})
     assert "NOREPLICAS" in alone.bad["writes-rejected"]
-    assert {"too-few-replicas", "replica-lag", "async-replication"} <= behind.kinds
-    assert "wait_bgsave" in behind.bad["replica-lag"]
+    assert {"too-few-replicas", "async-replication"} <= behind.kinds
 
 
 async def test_fully_covered_cluster_passes_cluster_check() -> None:
@@ -302,6 +275,13 @@ async def test_each_missing_permission_is_reported(server: LockServer, missing: 
     assert await list_keys(server) == []
 
 
+async def test_missing_access_to_counters_is_reported(server: LockServer) -> None:
+    rules = [rule for rule in MINIMAL_PERMISSIONS if rule[0] != "~"]
+    async with create_acl_user(server, *rules, "~aiodlock:{doctor:*") as user:
+        result = await run_doctor(user.url(server))
+    assert "~aiodlock:*" in result.bad["missing-permissions"]
+
+
 async def test_denied_scripting_and_select_are_reported(server: LockServer) -> None:
     """Administrators often disable scripting. Any database other than 0 requires `+select`."""
     async with create_acl_user(server, "+@all", "~*", "&*", "-@scripting") as user:
@@ -349,40 +329,15 @@ async def test_lost_messages_and_high_latency_are_reported(proxy: ChaosProxy) ->
     assert (result.code, "slow" in result.bad) == (1, True)
 
 
-async def test_clock_offset_and_clock_step_are_reported(
+async def test_clock_offset_is_reported(
     server: LockServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The test shifts the local clock. A second reading at the end detects a clock step."""
+    """The test shifts the local clock."""
     monkeypatch.setattr(_doctor_collect, "wall_clock", lambda: time.time() + 60)
     assert re.fullmatch(
         r"(59|60)\.\d s behind the local clock",
         (await get_findings_by_kind(server.url))["clock-offset"],
     )
-    monkeypatch.setattr(_doctor_collect, "wall_clock", time.time)
-    original = _doctor_collect._collect_sentinel_count
-
-    async def step(connection: _doctor_connection.ProbeConnection) -> None:
-        monkeypatch.setattr(_doctor_collect, "wall_clock", lambda: time.time() - 60)
-        await original(connection)
-
-    monkeypatch.setattr(_doctor_collect, "_collect_sentinel_count", step)
-    found = await get_findings_by_kind(server.url)
-    expected_step = r"the clock jumped by (59|60)\.\d s during the check"
-    assert re.fullmatch(expected_step, found["clock-step"])
-
-
-async def test_slow_command_is_reported_without_its_arguments() -> None:
-    async with healthy_server("--enable-debug-command", "yes") as server:
-        await execute_command(server, "DEBUG", "SLEEP", "1.1")
-        await execute_command(server, "CONFIG", "SET", "slowlog-log-slower-than", 0)
-        await execute_command(server, "ECHO", "a-secret-of-somebody")
-        await execute_command(server, "CONFIG", "SET", "slowlog-log-slower-than", 10_000)
-        result = await run_doctor(server.url, plan=DiagnosticsConfig(ttl=10, request_timeout=30))
-    assert result.kinds - {"slow", "too-slow"} == {"slow-commands"}
-    found = re.search(r"DEBUG \(([\d.]+) s", result.bad["slow-commands"])
-    assert found is not None
-    assert float(found[1]) >= 1.1
-    assert "a-secret" not in result.output
 
 
 async def test_collection_stops_at_overall_time_limit(
@@ -393,80 +348,8 @@ async def test_collection_stops_at_overall_time_limit(
     clock = SimpleNamespace(monotonic=proxy.requests.total)
     monkeypatch.setattr(_doctor_connection, "time", clock)
     facts = await collect_facts(parse_redis_url(proxy.url), LONG_TIMEOUT_PLAN)
-    assert (facts.failure, bool(facts.info), facts.key_scan) == (None, True, None)
+    assert (facts.failure, bool(facts.info), facts.sentinel_count) == (None, True, None)
     assert "timed out" in facts.unavailable
-
-
-# Leftover keys
-
-
-async def test_leftover_keys_are_reported(redis: Redis, server: LockServer) -> None:
-    """Each problem is reported once, and keys under other prefixes are ignored."""
-    await redis.rpush("aiodlock:{a-list}", "x")
-    await redis.zadd("aiodlock:{dead}:queue", {"w:1": 1})
-    await redis.zadd("aiodlock:{dead}:alive", {"w:1": 1})
-    for key in await redis.keys():
-        await redis.pexpire(key, 60_000)
-    await redis.set("aiodlock:{foreign}", "a-secret-of-redis-py", px=60_000)
-    for key in ("aiodlock:stray", "aiodlock:{odd}:gone"):
-        await redis.set(key, "x", px=60_000)
-    # `{100%}` is not a lock key, because aiodlock would escape the percent sign.
-    for key in ("aiodlock:{no-ttl}", "aiodlock:{100%}", "another:{no-ttl}"):
-        await redis.set(key, "x")
-    result = await run_doctor(server.url)
-    assert result.code == 1
-    expected = {
-        "no-ttl": "1 key without a TTL: aiodlock:{no-ttl}",
-        "not-a-lock": "1 key of the wrong type: aiodlock:{a-list}",
-        "foreign-locks": "2 keys from another library: aiodlock:{foreign}, aiodlock:{no-ttl}",
-        "abandoned-queues": "1 key with only expired waiters: aiodlock:{dead}:queue",
-        "unrecognized-keys": "3 keys not belonging to a lock:"
-        " aiodlock:stray, aiodlock:{100%}, aiodlock:{odd}:gone",
-    }
-    assert {kind: result.bad[kind] for kind in expected} == expected
-    assert "a-secret" not in result.output
-    assert len(await list_keys(server)) == 9
-
-
-async def test_glob_characters_in_prefix_are_literal(redis: Redis, server: LockServer) -> None:
-    await redis.set("a*[x]:{one}", "x")
-    await redis.set("abc[x]:{two}", "x")
-    _, out, _ = await run_doctor_process("--json", "--url", server.url, "--prefix", "a*[x]:")
-    (no_ttl,) = [one for one in json.loads(out)["findings"] if one["kind"] == "no-ttl"]
-    assert no_ttl["seen"] == "1 key without a TTL: a*[x]:{one}"
-
-
-async def test_invalid_counters_are_found_among_many(redis: Redis, server: LockServer) -> None:
-    """Fencing counters do not count toward the limit on the number of keys to check."""
-    counters = sorted({counter_key(str(number)) for number in range(3000)})
-    async with redis.pipeline(transaction=False) as pipe:
-        for key in counters[1:]:
-            pipe.set(key, 2**53 if key == counters[-1] else 1, px=60_000)
-        pipe.rpush(counters[0], "x")
-        pipe.pexpire(counters[0], 60_000)
-        await pipe.execute()
-    result = await run_doctor(server.url)
-    assert len(counters) > 2000
-    assert not {"incomplete-scan", "unrecognized-keys"} & result.kinds
-    assert result.bad["invalid-counter"] == (
-        f"2 keys with an invalid fencing counter: {counters[0]}, {counters[-1]}"
-    )
-
-
-async def test_missing_access_to_counters_is_reported(server: LockServer) -> None:
-    rules = [rule for rule in MINIMAL_PERMISSIONS if rule[0] != "~"]
-    async with create_acl_user(server, *rules, "~aiodlock:{doctor:*") as user:
-        result = await run_doctor(user.url(server))
-    assert "~aiodlock:*" in result.bad["missing-permissions"]
-
-
-async def test_incomplete_key_scan_is_reported(redis: Redis, server: LockServer) -> None:
-    async with redis.pipeline(transaction=False) as pipe:
-        for number in range(2100):
-            pipe.set(f"aiodlock:{{{number}}}:result", "1", px=60_000)
-        await pipe.execute()
-    result = await run_doctor(server.url)
-    assert result.bad["incomplete-scan"] == "scan stopped after 2000 keys"
 
 
 # Connection and login failures
@@ -518,9 +401,9 @@ async def test_quiet_mode_prints_only_problems() -> None:
     """Cron then sends no mail for a healthy server."""
     async with healthy_server() as server:
         assert await run_doctor_process("-q", "--url", server.url) == (0, "", "")
-        await execute_command(server, "SET", "aiodlock:{n}", "x")
+        await execute_command(server, "CONFIG", "SET", "appendfsync", "no")
         code, out, _ = await run_doctor_process("-q", "--url", server.url)
-    assert (code, "no-ttl" in out, "\nok " in out) == (1, True, False)
+    assert (code, "fsync-no" in out, "\nok " in out) == (1, True, False)
 
 
 async def test_unneeded_password_is_accepted(server: LockServer) -> None:
@@ -532,7 +415,7 @@ async def test_unneeded_password_is_accepted(server: LockServer) -> None:
     assert {"server", "permissions", "notifications"} <= result.ok.keys()
 
 
-@pytest.mark.parametrize("probe", ["INFO", "TIME", "SLOWLOG GET", "PUBSUB NUMSUB", "SCAN"])
+@pytest.mark.parametrize("probe", ["INFO", "TIME", "PUBSUB NUMSUB"])
 async def test_malformed_reply_is_reported_and_other_checks_continue(
     server: LockServer, monkeypatch: pytest.MonkeyPatch, probe: str
 ) -> None:
@@ -688,10 +571,9 @@ def normalize_output(text: str) -> list[str]:
 
 
 async def test_documented_output_matches_command() -> None:
-    """The page shows a cache with a leaked key, then a well-configured server."""
+    """The page shows a cache, then a well-configured server."""
     cache, better = read_documented_output()
     async with lock_server("--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru") as server:
-        await execute_command(server, "SET", "aiodlock:{nightly-report}", "worker-3")
         code, out, _ = await run_doctor_process("--url", server.url, COLUMNS="80")
         assert (code, normalize_output(out)) == (2, normalize_output(cache))
     async with lock_server("--maxmemory", "100mb", "--appendonly", "yes") as server:

@@ -38,7 +38,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "doctor",
         help="check whether a server is configured safely for locks",
         description="Check a server for problems that affect locks: memory, persistence,"
-        " replication, clock, latency, permissions and leftover keys. This command changes no"
+        " replication, clock, latency and permissions. This command changes no"
         " settings. It finishes within 20 s unless the URL sets a connect timeout, which can"
         " make it take longer."
         " On Redis, it writes one temporary key and deletes it."

@@ -129,8 +129,7 @@ class ProbeTimeoutError(Exception):
 def _create_probe_client(url: RedisUrl, request_timeout: float, **credentials: None) -> Redis:
     redis = url.create_node_client()
     _set_timeouts(redis, request_timeout)
-    # Override the encoding options in the URL, so that keys and values that are not valid UTF-8 can
-    # be read and sent back unchanged.
+    # Override the encoding options in the URL, so that a reply need not be valid UTF-8.
     redis.connection_pool.connection_kwargs.update(
         decode_responses=True,
         encoding="utf-8",

@@ -65,7 +65,7 @@ def _check_node_independence(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str
 
 def _check_nodes_are_standalone(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
     for node in nodes:
-        if node.replicas or node.sentinel_count:
+        if node.replica_count or node.sentinel_count:
             yield "node-with-replicas", f"{node.address} has replicas or Sentinels"
         if node.is_clustered:
             yield "node-in-cluster", f"{node.address} is in a cluster"
