@@ -188,6 +188,11 @@ FORMS = {
         "postgresql://postgres@{pg}/postgres?channel_binding=disable&gssencmode=disable\n",
         CONNECTS,
     ),
+    "libpq features turned off": (
+        "postgresql://postgres@{pg}/postgres?sslcompression=0&gssdelegation=0&replication=false",
+        CONNECTS,
+    ),
+    "compression": ("postgresql://app:s3cret@h/db?sslcompression=1", "'sslcompression' parameter"),
     "GSSAPI": ("postgresql://app:s3cret@h/db?gssencmode=require", "'gssencmode' parameter"),
     "require_auth": ("postgresql://app:s3cret@h?require_auth=md5", "'require_auth' parameter"),
     "misspelled sslmode": ("postgresql://app:s3cret@h?ssl_mode=require", "'ssl_mode' parameter"),

@@ -19,24 +19,66 @@ from wrapt import ObjectProxy
 from aiodlock import LockClient, redispy, sync
 from aiodlock.fencing import Grant, SqlFence
 from aiodlock.testing import LockServer
-from tests.support.polling import HANG_TIMEOUT_S
+from tests.support.holders import ensure_subscribed
+from tests.support.internals import TransientError
+from tests.support.polling import HANG_TIMEOUT_S, wait_until
 from tests.support.processes.base import run_python
 from tests.support.servers.sql import POSTGRES_CONNECTIONS
 
 pytestmark = pytest.mark.deep
 
 
-@pytest.mark.parametrize("driver", POSTGRES_CONNECTIONS)
-async def test_guard_and_fence_accept_a_wrapped_connection(
-    postgres: LockServer, monkeypatch: pytest.MonkeyPatch, driver: str
-) -> None:
-    connect = asyncpg.connect
+def get_batcher(locks: LockClient) -> Any:
+    backend: Any = locks._runtime.backend
+    return backend._batcher
+
+
+@pytest.fixture
+def wrapped_connections(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """Wrap and collect all asyncpg connections, including SQLAlchemy's and the lock client's."""
+    connect, connections = asyncpg.connect, []
 
     async def traced_connect(*args: Any, **options: Any) -> Any:
-        return ObjectProxy(await connect(*args, **options))
+        connections.append(ObjectProxy(await connect(*args, **options)))
+        return connections[-1]
 
-    # This also wraps the connections of SQLAlchemy and of the lock client itself.
     monkeypatch.setattr(asyncpg, "connect", traced_connect)
+    return connections
+
+
+async def test_wrapped_connection_reports_notifications_and_termination(
+    postgres: LockServer, wrapped_connections: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """asyncpg passes the unwrapped connection to its listeners."""
+    async with LockClient.from_url(postgres.url, request_timeout=HANG_TIMEOUT_S) as locks:
+        await ensure_subscribed(locks)
+        batcher, messages = get_batcher(locks), list[str]()
+        monkeypatch.setattr(batcher._listener, "on_notification", messages.append)
+        (connection,) = wrapped_connections
+        await connection.execute("SELECT pg_notify($1, 'hello')", batcher._channel)
+        await wait_until(lambda: messages == ["hello"])
+        connection.terminate()
+        await wait_until(lambda: batcher._connection is not connection)
+
+
+async def test_wrapped_connection_reports_a_warning_about_the_commit(
+    postgres: LockServer, wrapped_connections: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A warning is the only sign that a commit did not reach the synchronous standby."""
+    async with LockClient.from_url(postgres.url, request_timeout=HANG_TIMEOUT_S) as locks:
+        await locks.lock("traced").inspect()
+        batcher, (connection,) = get_batcher(locks), wrapped_connections
+        warn = "DO $$ BEGIN RAISE WARNING 'not replicated'; END $$"
+        monkeypatch.setattr(batcher, "_fetch", lambda *_: connection.execute(warn))
+        with pytest.raises(TransientError, match="not replicated"):
+            await batcher._execute_rows([], skip_locked=False)
+
+
+@pytest.mark.usefixtures("wrapped_connections")
+@pytest.mark.parametrize("driver", POSTGRES_CONNECTIONS)
+async def test_guard_and_fence_accept_a_wrapped_connection(
+    postgres: LockServer, driver: str
+) -> None:
     name = f"traced_{uuid.uuid4().hex}"
     fence = SqlFence(name)
     async with (

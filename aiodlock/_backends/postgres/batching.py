@@ -254,8 +254,11 @@ class RequestBatcher:
             retry_interval=self._request_timeout,
         )
         self._connection, self.is_pooled, self._fetch = session
-        session.connection.add_termination_listener(self._drop_connection)
-        session.connection.add_log_listener(self._record_warning)
+        # Listeners must ignore the connection that asyncpg passes to them. If a tracing agent has
+        # wrapped our connection in a proxy, asyncpg passes the unwrapped object.
+        connection = session.connection
+        connection.add_termination_listener(lambda _: self._drop_connection(connection))
+        connection.add_log_listener(lambda _, message: self._record_warning(connection, message))
 
     async def _open_session(self) -> _Session:
         connection = await self._database.connect()
@@ -285,11 +288,13 @@ class RequestBatcher:
         return _Session(connection, is_pooled, fetch)
 
     async def _subscribe(self) -> None:
-        def on_notification(connection: object, _pid: int, _channel: str, message: str) -> None:
+        connection = self._connection
+
+        def on_notification(_unwrapped: object, _pid: int, _channel: str, message: str) -> None:
             if connection is self._connection and self.is_subscribed:
                 self._listener.on_notification(message)
 
-        await self._connection.add_listener(self._channel, on_notification)
+        await connection.add_listener(self._channel, on_notification)
         self.is_subscribed = True
         self._listener.on_notifications_missed()
 

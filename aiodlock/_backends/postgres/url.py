@@ -31,6 +31,13 @@ _TLS_OPTIONS: Final = (
     *(*_TLS_FILES, "sslpassword", "sslcrl"),
     *("ssl_min_protocol_version", "ssl_max_protocol_version"),
 )
+# libpq features that asyncpg lacks, with the values that allow connecting without them.
+_MISSING_FEATURES: Final = {
+    "gssencmode": ("disable", "prefer"),
+    "gssdelegation": ("0",),
+    "sslcompression": ("0",),
+    "replication": ("0", "false", "off", "no"),
+}
 _SUPPORTED_OPTIONS: Final = (
     *_TLS_OPTIONS,
     *("host", "port", "dbname", "database", "user", "password", "passfile", "service"),
@@ -39,7 +46,7 @@ _SUPPORTED_OPTIONS: Final = (
     *("application_name", "options", "search_path", "timezone", "jit"),
     *("statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout"),
     # asyncpg does not recognize the following options, so this module handles them itself.
-    *("ssl", "channel_binding", "gssencmode", "pooler"),
+    *("ssl", "channel_binding", "pooler", *_MISSING_FEATURES),
 )
 # The names that JDBC and pg8000 use for supported options.
 _ALIASES: Final = {
@@ -61,9 +68,8 @@ _CHOICES: Final = {
     "sslmode": (*_OPTIONAL_TLS_MODES, "require", "verify-ca", "verify-full"),
     "sslnegotiation": ("postgres", "direct"),
     "channel_binding": ("disable", "prefer", "require"),
-    # "require" is not allowed, because asyncpg cannot encrypt a connection with GSSAPI.
-    "gssencmode": ("disable", "prefer"),
     "pooler": ("session",),
+    **_MISSING_FEATURES,
 }
 # The libpq environment variables that are needed to decide how the connection is secured.
 _ENVIRONMENT: Final = {
@@ -110,7 +116,8 @@ def parse_postgres_url(text: str) -> PostgresUrl:
     hosts = tuple(_get_hosts(url, options))
     requires_channel_binding = options.pop("channel_binding", "") == "require"
     tls = _configure_tls(url, options, requires_channel_binding=requires_channel_binding)
-    options.pop("gssencmode", None)
+    for name in _MISSING_FEATURES:
+        options.pop(name, None)
     is_session_pooler = options.pop("pooler", "") == "session"
     login = f"{quote(url.user, safe='')}:{quote(url.password, safe='')}"
     userinfo = "" if login == ":" else f"{login}@"
