@@ -343,9 +343,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         return build_name_listing(names, pattern, limit)
 
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
-        return Diagnosis.from_results(
-            await diagnostics.diagnose(self._gateway, self._prefix, ttl=ttl, timeout=timeout)
-        )
+        return await diagnostics.diagnose(self._gateway, self._prefix, ttl=ttl, timeout=timeout)
 
     async def aclose(self) -> None:
         try:

@@ -50,6 +50,9 @@ _STALE_TOKEN_MESSAGES: Final = ("revision of auth store is old", "user name is e
 # This header tells an etcd server to reject requests and close watches immediately if it has lost
 # contact with the cluster's leader.
 _HEADERS: Final = {"Grpc-Metadata-hasleader": "true"}
+GATEWAY_HINT: Final = (
+    "aiodlock needs etcd's gRPC gateway; connect to a member that has 'enable-grpc-gateway: true'"
+)
 
 
 class ConnectError(TransientError):
@@ -232,7 +235,7 @@ class EtcdGateway:
         if code == NOT_FOUND and "lease" not in message:
             # The server did not find the URL path, which means that it does not provide etcd's JSON
             # API. Clear the error code, so that the client fails over to the next server below.
-            code = None
+            code, message = None, f"{message} ({GATEWAY_HINT})"
         elif code == ignore_code:
             return {}
         if code in (_INVALID_ARGUMENT, _PERMISSION_DENIED, OUT_OF_RANGE, _UNAUTHENTICATED):
@@ -452,7 +455,7 @@ def parse_response(body: bytes | bytearray) -> Json:
                 | {"error": {"grpc_code": int(code), "message": str(message)}}
             ):
                 return {"code": code, "message": message}
-    raise ValueError(f"invalid response from etcd's JSON gateway: {bytes(body[:120])!r}")
+    raise ValueError(f"invalid response: {bytes(body[:120])!r} ({GATEWAY_HINT})")
 
 
 def get_revision(response: Json) -> int:

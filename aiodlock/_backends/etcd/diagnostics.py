@@ -9,8 +9,9 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from ..._core.errors import NotAllowedError, TransientError
+from ..._core.records import Diagnosis, DiagnosticResult
 from ..resolver import ServerAddress, probe_servers
-from .connection import OUT_OF_RANGE, EtcdGateway, get_revision
+from .connection import GATEWAY_HINT, OUT_OF_RANGE, EtcdGateway, get_revision
 from .keys import build_prefix_range
 from .lease_pool import round_up_ttl
 from .versions import extract_server_version, has_known_bugs
@@ -34,19 +35,21 @@ class EtcdMemberStatus(NamedTuple):
     is_compacted: bool
 
 
-async def diagnose(
-    gateway: EtcdGateway, prefix: str, *, ttl: float, timeout: float
-) -> list[tuple[str, str]]:
-    """Query each etcd server in the URL separately, and return `(finding ID, text)` pairs."""
+async def diagnose(gateway: EtcdGateway, prefix: str, *, ttl: float, timeout: float) -> Diagnosis:
+    """Query each etcd server in the URL separately, and return the findings."""
     results = await probe_servers(
         gateway.url.endpoints,
         lambda address: _probe_member(gateway, address, prefix, timeout),
         timeout / 3 + (gateway.url.connect_timeout or 0),
     )
     unreachable = [str(error) for error in results if isinstance(error, TransientError)]
-    if not (members := [member for member in results if isinstance(member, EtcdMemberStatus)]):
-        raise TransientError("; ".join(unreachable))
-    return build_findings(members, unreachable, ttl=ttl)
+    if members := [member for member in results if isinstance(member, EtcdMemberStatus)]:
+        return Diagnosis.from_results(build_findings(members, unreachable, ttl=ttl))
+    failures = [
+        DiagnosticResult("etcd-no-gateway" if GATEWAY_HINT in message else "unreachable", message)
+        for message in unreachable
+    ]
+    return Diagnosis(failures, is_reachable=False, includes_latency=True)
 
 
 def build_findings(

@@ -133,6 +133,11 @@ async def test_doctor_reports_single_member_and_missing_compaction(
     assert await diagnose_finding_ids(harness.url_for_port(_find_free_port())) == {"unreachable"}
 
 
+async def test_doctor_reports_a_disabled_gateway() -> None:
+    async with EtcdServer("--enable-grpc-gateway=false") as etcd:
+        assert await diagnose_finding_ids(etcd.url) == {"etcd-no-gateway"}
+
+
 async def test_cli_ls_show_break_wait_and_run(
     etcd: EtcdServer,
     harness: EtcdHarness,

@@ -87,8 +87,17 @@ async def test_connection_is_reused_without_cookies(member: Member, gateway: Etc
 
 async def test_redirect_is_not_followed(gateway: EtcdGateway, member: Member) -> None:
     member.response = b"HTTP/1.1 307 x\r\nLocation: http://10.0.0.2/\r\nContent-Length: 0\r\n\r\n"
-    with pytest.raises(TransientError, match="invalid response from etcd"):
+    with pytest.raises(TransientError, match="invalid response: "):
         await gateway.request("kv/put", {})
+
+
+@pytest.mark.parametrize("body", [b"404 page not found", b'{"code": 5, "message": "Not Found"}'])
+async def test_missing_gateway_error_says_how_to_enable_it(
+    gateway: EtcdGateway, member: Member, body: bytes
+) -> None:
+    member.response = b"HTTP/1.1 404 x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+    with pytest.raises(TransientError, match="enable-grpc-gateway: true"):
+        await gateway.request("kv/range", {})
 
 
 async def test_requests_do_not_queue_for_a_connection(gateway: EtcdGateway, member: Member) -> None:

@@ -85,7 +85,7 @@ async def test_non_etcd_server_raises_server_unreachable(
     async with LockClient.from_url(f"etcd://127.0.0.1:{virtual_loop.listen(Service)}") as locks:
         with pytest.raises(
             ServerUnreachable,
-            match=r"invalid (HTTP response|response from etcd)|response is larger than",
+            match=r"invalid (HTTP )?response: |response is larger than",
         ):
             await locks.lock("a").acquire(wait_timeout=0.05)
 
