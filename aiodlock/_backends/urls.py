@@ -32,7 +32,8 @@ _ENCODING_HINT: Final = (
     "(for example, write '/' as %2F)"
 )
 TLS_HINT: Final = (
-    "if this persists, check that the client and the server agree on whether to use TLS"
+    "if this persists, check that the client and the server agree on whether to use TLS, "
+    "and that any proxy between them is supported and can reach the server"
 )
 TLS_FILE_OPTIONS: Final = ("cacert", "cert", "key")
 """The TLS parameters of etcd and ZooKeeper URLs, which are named after the options of etcdctl."""
@@ -296,13 +297,15 @@ def _load_tls_files(
 
 
 def add_tls_hint(message: str, *, uses_tls: bool) -> str:
-    """Add a hint to a connection error if it may mean that only one side uses TLS.
+    """Add a hint to a connection error if it may come from a TLS mismatch or a proxy.
 
-    Such a mismatch has no distinct error. A server that expects TLS just closes the connection. A
-    server that does not expect TLS may close the connection, send an invalid reply, or not reply at
-    all.
+    Neither has a distinct error. A server that expects TLS just closes the connection, and so does
+    a proxy that cannot forward a request. A server that does not expect TLS may close the
+    connection, send an invalid reply, or not reply at all.
     """
-    symptoms = "closed|reset|wrong.version|record.layer" + ("|time.?out|timed out" * uses_tls)
+    symptoms = "closed|reset|connection lost|broken pipe|wrong.version|record.layer"
+    if uses_tls:
+        symptoms += "|time.?out|timed out"
     if "TLS" in message or not re.search(symptoms, message, re.IGNORECASE):
         return message
     return f"{message} ({TLS_HINT})"

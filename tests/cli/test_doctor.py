@@ -142,7 +142,7 @@ def with_replica(**settings: str) -> FactsMutator:
 
 def with_cluster(ok: str = "16384", state: str = "ok", nodes: str = "1") -> FactsMutator:
     data = {"cluster_state": state, "cluster_slots_ok": ok, "cluster_known_nodes": nodes}
-    return combine(with_info(cluster_enabled="1", server_mode="cluster"), with_fields(cluster=data))
+    return combine(with_info(server_mode="cluster"), with_fields(cluster=data, is_clustered=True))
 
 
 NO_CHANGE: FactsMutator = combine()
@@ -396,8 +396,8 @@ def test_info_values_are_parsed_as_strings() -> None:
     ("error", "has_responded", "kind"),
     [
         (InvalidResponse('got "H"'), False, "not-redis"),
-        (RedisConnectionError("Connection closed by server."), False, "not-redis"),
-        (RedisConnectionError("Connection closed by server."), True, "unreachable"),
+        (InvalidResponse('got "H"'), True, "unreachable"),
+        (RedisConnectionError("Connection closed by server."), False, "unreachable"),
         (RedisConnectionError("max number of clients reached"), False, "connections-full"),
         (BusyLoadingError("Redis is loading"), True, "loading"),
         (OSError("[SSL: CERTIFICATE_VERIFY_FAILED] self-signed"), False, "certificate"),
@@ -412,7 +412,7 @@ def test_info_values_are_parsed_as_strings() -> None:
 def test_classify_error_maps_exception_to_finding_kind(
     error: Exception, has_responded: bool, kind: str
 ) -> None:
-    """A server that disconnects after it has responded is known to be Redis."""
+    """A server that has already responded is known to be Redis."""
     assert classify_error(error, has_responded=has_responded)[0] == kind
 
 

@@ -299,14 +299,16 @@ async def test_missing_cluster_permissions_are_reported() -> None:
         await execute_command(server, "CLUSTER", "ADDSLOTS", *range(16384))
         await wait_until(lambda: _is_cluster_ok(server))
         async with create_acl_user(server, *MINIMAL_PERMISSIONS) as plain:
-            without = await run_doctor(plain.url(server))
+            without = await run_doctor(plain.url(server).replace("redis:", "redis+cluster:"))
+            single_node = await run_doctor(plain.url(server))
         rules = (*MINIMAL_PERMISSIONS, *CLUSTER_PERMISSIONS, *SHARDED_PERMISSIONS, "+asking")
         async with create_acl_user(server, *rules) as cluster_user:
-            with_ = await run_doctor(cluster_user.url(server))
+            with_ = await run_doctor(cluster_user.url(server).replace("redis:", "redis+cluster:"))
     assert without.bad["missing-permissions"] == "missing: +cluster|slots +command"
     assert without.bad["asking-denied"] == "missing: +asking"
     assert without.bad["broadcast-notifications"] == "cannot run SPUBLISH, SSUBSCRIBE, SUNSUBSCRIBE"
     assert (with_.code, with_.kinds) == (0, {"check-skipped"})
+    assert (single_node.code, single_node.kinds) == (0, {"check-skipped"})
 
 
 async def _is_cluster_ok(server: LockServer) -> bool:
@@ -391,7 +393,7 @@ async def test_tls_mismatch_and_untrusted_certificate_are_reported(server: LockS
     reverse = await run_doctor(
         server.url.replace("redis://", "rediss://"), plan=DiagnosticsConfig()
     )
-    assert (plain.code, plain.kinds) == (69, {"not-redis"})
+    assert (plain.code, plain.kinds) == (69, {"unreachable"})
     assert (distrusted.code, distrusted.kinds) == (69, {"certificate"})
     assert reverse.code == 69
     assert "server" in trusted.ok
@@ -415,7 +417,7 @@ async def test_unneeded_password_is_accepted(server: LockServer) -> None:
     assert {"server", "permissions", "notifications"} <= result.ok.keys()
 
 
-@pytest.mark.parametrize("probe", ["INFO", "TIME", "PUBSUB NUMSUB"])
+@pytest.mark.parametrize("probe", ["INFO", "EVALSHA", "PUBSUB NUMSUB"])
 async def test_malformed_reply_is_reported_and_other_checks_continue(
     server: LockServer, monkeypatch: pytest.MonkeyPatch, probe: str
 ) -> None:

@@ -49,7 +49,7 @@ def wrapped_connections(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 async def test_wrapped_connection_reports_notifications_and_termination(
     postgres: LockServer, wrapped_connections: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """asyncpg passes the unwrapped connection to its listeners."""
+    """Asyncpg passes the unwrapped connection to its listeners."""
     async with LockClient.from_url(postgres.url, request_timeout=HANG_TIMEOUT_S) as locks:
         await ensure_subscribed(locks)
         batcher, messages = get_batcher(locks), list[str]()

@@ -193,9 +193,9 @@ def translate_error(error: BaseException, name: str) -> NotAllowedError | Transi
     translated: NotAllowedError | TransientError
     if sqlstate in _MISSING_SCHEMA_SQLSTATES:
         translated = NotAllowedError(
-            "This database is not set up for locks. Run `aiodlock postgres create`, or add the "
-            "output of `aiodlock postgres sql` to a migration. "
-            f"PostgreSQL reported: {message}",
+            "This database is not set up for locks, or aiodlock's schema is not on this role's "
+            "search_path. To set it up, run `aiodlock postgres create`, or add the output of "
+            f"`aiodlock postgres sql` to a migration. PostgreSQL reported: {message}",
             name=name,
         )
     elif (

@@ -35,7 +35,7 @@ PATH_RULES: Final = (
 
 _NO_EFFECT_CODES: Final = (-101, -110, -111)  # The errors NoNode, NodeExists and NotEmpty.
 _DENIED_MESSAGES: Final = {
-    -6: "the server is too old; aiodlock requires ZooKeeper 3.6 or later",
+    -6: "the server lacks a required operation; aiodlock requires ZooKeeper 3.6 or later",
     -8: "the server rejected a znode path as invalid; check the path in the URL",
     -102: "access to a znode was denied; it belongs to another user, or your password is wrong",
     -108: "a parent in the path is an ephemeral znode, which cannot have children",

@@ -507,7 +507,7 @@ def translate_error(error: BaseException, name: str, key: str = "") -> LockError
         )
     if isinstance(error, ResponseError) and _SENTINEL_ERROR_PATTERN.search(message):
         return NotAllowedError(
-            f"Redis denied access: {message}. If this server is a Sentinel, use a URL such as "
+            f"Redis rejected a command: {message}. If this server is a Sentinel, use a URL such as "
             "redis+sentinel://a:26379,b:26379/mymaster/0. Otherwise, check whether the command "
             "has been disabled or renamed on the server.",
             name=name,
@@ -521,9 +521,9 @@ def translate_error(error: BaseException, name: str, key: str = "") -> LockError
     if isinstance(error, AUTH_ERRORS) or (
         isinstance(error, ResponseError) and _DENIED_PATTERN.search(message)
     ):
+        problem = "rejected a command" if "unknown command" in message else "denied access"
         return NotAllowedError(
-            f"Redis denied access: {message} (check ACLs and disabled commands)",
-            name=name,
+            f"Redis {problem}: {message} (check ACLs, disabled commands and any proxy)", name=name
         )
     if "WRONGTYPE" in message:
         return make_wrong_type_error(name)

@@ -75,7 +75,7 @@ async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
     facts = probe.facts
     keys, is_local = await _pick_probe_keys(probe)
     key, placeholders = keys.lock, {"key": keys.lock, "counter": keys.fence}
-    templates = _REQUIRED_COMMANDS + (_CLUSTER_COMMANDS if facts.is_clustered else ())
+    templates = _REQUIRED_COMMANDS + (_CLUSTER_COMMANDS if facts.has_cluster_url else ())
     commands = [tuple(placeholders.get(arg, arg) for arg in template) for template in templates]
     replies = await probe.execute_many(*commands)
     facts.denied = _find_denied_rules(commands, replies, probe.config.prefix)
@@ -109,7 +109,8 @@ async def _pick_probe_keys(probe: ProbeConnection) -> tuple[LockKeys, bool]:
 
 def _is_denied(error: Exception) -> bool:
     """Return whether `error` is caused by a missing permission."""
-    return isinstance(translate_error(error, ""), NotAllowedError) and not is_script_refused(error)
+    is_unsupported = is_script_refused(error) or "unknown command" in str(error)
+    return isinstance(translate_error(error, ""), NotAllowedError) and not is_unsupported
 
 
 def _find_denied_rules(

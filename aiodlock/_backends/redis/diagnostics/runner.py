@@ -59,6 +59,11 @@ async def _collect_primaries(url: RedisUrl, config: DiagnosticsConfig) -> list[S
     """Collect information about each server that stores locks for `url`."""
     if url.topology in ("standalone", "unix"):
         return [await collect_facts(url, config)]
+
+    async def collect_node(node: Endpoint) -> ServerFacts:
+        is_cluster = url.topology == "cluster"
+        return await collect_facts(url.for_node(node), config, has_cluster_url=is_cluster)
+
     try:
         primaries = await _find_primaries(url, config.request_timeout)
     except CLIENT_ERRORS as error:
@@ -66,13 +71,11 @@ async def _collect_primaries(url: RedisUrl, config: DiagnosticsConfig) -> list[S
             return [ServerFacts(url.address, classify_error(error, has_responded=False))]
         # The lookup of the cluster's primaries failed. Run the checks on the nodes listed in the
         # URL instead, which usually reveals why the lookup failed.
-        nodes = await asyncio.gather(
-            *(collect_facts(url.for_node(node), config) for node in url.endpoints)
-        )
+        nodes = await asyncio.gather(*map(collect_node, url.endpoints))
         if not any(node.failure or node.is_clustered for node in nodes):
             nodes.append(ServerFacts(url.address, classify_error(error, has_responded=False)))
         return nodes
-    nodes = await asyncio.gather(*(collect_facts(url.for_node(at), config) for at in primaries))
+    nodes = await asyncio.gather(*map(collect_node, primaries))
     for node in nodes:
         node.was_discovered = True
     return nodes
