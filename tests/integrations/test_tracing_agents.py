@@ -29,8 +29,8 @@ pytestmark = pytest.mark.deep
 
 
 def get_batcher(locks: LockClient) -> Any:
-    backend: Any = locks._runtime.backend
-    return backend._batcher
+    runtime: Any = locks._runtime
+    return runtime.backend._batcher
 
 
 @pytest.fixture
