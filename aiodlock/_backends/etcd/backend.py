@@ -290,18 +290,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
                 return ReleaseResult(True, None, was_retried=False)
             return await self._request("release", acquisition.name, release, deadline - clock.now())
 
-        try:
-            return await (retry_request(attempt, timeout) if retry else attempt(timeout))
-        except (TransientError, LockError):
-            if contender.needs_release:
-                # Not every caller keeps retrying a failed release, and etcd may keep the key beyond
-                # its TTL, for example after a leader election. Schedule a background task to retry
-                # from the time when the key is due to expire.
-                expires_at = contender.lease.expires_at if contender.lease else clock.now()
-                self._cleanup.schedule(
-                    contender, expires_at, partial(attempt, self._request_timeout)
-                )
-            raise
+        return await (retry_request(attempt, timeout) if retry else attempt(timeout))
 
     async def force_release(
         self, name: str, token: str, *, is_shared: bool, timeout: float

@@ -27,8 +27,7 @@ _MAX_OBSERVED_COOLDOWNS: Final = 10_000
 class CleanupTasks:
     """Background tasks that retry a request until it succeeds or the client closes.
 
-    A task either deletes a lock's key when its cooldown ends, or retries a release that failed.
-    There is at most one task for each cooldown or failed release.
+    Each task deletes a lock's key when its cooldown ends. There is at most one task per lock.
     """
 
     def __init__(self) -> None:

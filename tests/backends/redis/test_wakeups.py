@@ -15,7 +15,7 @@ from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.mutation.mutant import script_sha
 from tests.support.holders import has_subscription, warm_up
-from tests.support.internals import _acquire, _keys
+from tests.support.internals import RedisBackend, _acquire, _keys
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis import traffic
@@ -320,8 +320,10 @@ async def test_waiter_acquires_after_foreign_lock_without_ttl_is_deleted(
 
 
 async def test_reply_to_a_cancelled_release_wakes_the_next_waiter(
-    make_client: MakeClient, proxy: ChaosProxy
+    make_client: MakeClient, proxy: ChaosProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # Otherwise the waiter would poll directly behind the release, without waiting for its reply.
+    monkeypatch.setattr(RedisBackend, "pipelines_requests", False)
     locks = make_client(proxy.url)
     await warm_up(locks)  # Otherwise the delayed reply is only a NOSCRIPT.
     lease = await locks.lock("n").acquire()
