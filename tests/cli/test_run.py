@@ -578,7 +578,7 @@ LOCAL_EXPIRY_MESSAGE = "because it could not be extended"
     ("loss", "command", "message"),
     [
         *(
-            ("deleted", command, "deleted")
+            ("deleted", command, "disappeared")
             for command in (COMMAND_WITH_CHILD, COMMAND_IGNORING_SIGTERM, LEAVES_CHILD_BEHIND)
         ),
         ("taken", COMMAND_IGNORING_SIGTERM, "a different owner"),
@@ -650,7 +650,7 @@ async def test_failed_release_is_reported_after_command_exits(
         running.process.send_signal(signal.SIGUSR1)
         code, _, err = await running.communicate()
         if loss == "key":
-            assert (code, "deleted" in err) == (74, True)
+            assert (code, "disappeared" in err) == (74, True)
             assert "the command had already exited with code 0" in err
         else:
             assert (code, "release" in err) == (0, True)

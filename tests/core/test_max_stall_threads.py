@@ -17,7 +17,7 @@ from unittest import mock
 import pytest
 from redis import Redis as BlockingRedis
 
-from aiodlock import Lease, LeaseLostError, Lock, LockClient, LostReason
+from aiodlock import Lease, LeaseLostError, Lock, LockClient, LostReason, ServerUnreachable
 from aiodlock.testing import LockServer, lock_server
 from tests.conftest import MakeClient
 from tests.support.internals import _clock, _stall, background_loop
@@ -167,8 +167,12 @@ async def test_failover_during_a_stall_leaves_the_restoration_to_the_loop(
         LockClient.from_url(server.url, failover_grace=4, max_stall=HANG_TIMEOUT_S) as locks,
     ):
         with BlockingRedis.from_url(server.url) as redis:
-            assert await locks.lock("x").try_acquire() is None
-            redis.expire("aiodlock:grace", 86_400)  # End the new server's grace period early.
+            with pytest.raises(ServerUnreachable, match="grace period"):
+                await locks.lock("x").try_acquire()
+            # End the new server's grace period early, by changing its start time.
+            marker = redis.get("aiodlock:grace")
+            assert isinstance(marker, bytes)
+            redis.set("aiodlock:grace", marker.rpartition(b":")[0] + b":0")
             async with locks.lock("x") as lease:
                 redis.flushall()
                 block_until(lambda: "the lease cannot be restored" in caplog.text)
