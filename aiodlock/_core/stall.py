@@ -9,6 +9,7 @@ The two threads share only the following state, which a mutex protects:
 - The guard's set of leases, its probe, and whether it was stopped.
 - Each lease's deadline, and the reason to report when that deadline passes.
 
+Either thread may also replace the error of a lease's last extension, which only messages use.
 Everything else about a lease belongs to the client's event loop. In particular, the guard never
 marks a lease as lost and never calls an observer. It only moves the deadline.
 
@@ -375,6 +376,7 @@ class StallGuard:
         self, backend: Backend, batch: list[_LeaseCopy], timeout: float, stalled_at: float
     ) -> None:
         """Extend the leases with one request. If the request fails, `_run` retries later."""
+        sent_at = clock.now()
         try:
             responses = await backend.extend(batch, ttl_ms=batch[0].request.ttl_ms, timeout=timeout)
         finally:
@@ -386,7 +388,10 @@ class StallGuard:
                 # would then report the lease as missing, which must not be treated as a loss.
                 if lease.controller not in self._leases:
                     continue
-                if not isinstance(response, LockError | TransientError):
+                if isinstance(response, LockError | TransientError):
+                    lease.controller.failures.choose(response, sent_at, timeout)
+                else:
+                    lease.controller.failures.error = None
                     lease.machine.apply_guard_response(response, lease.request)
             if isinstance(response, NotOwned):
                 with contextlib.suppress(RuntimeError):  # The loop has just been closed.

@@ -571,14 +571,14 @@ async def test_guard_survives_signals_to_its_process_group(server: LockServer) -
 
 # A command that exits on SIGTERM, but leaves behind a child that ignores it.
 LEAVES_CHILD_BEHIND = ("sh", "-c", "sh -c 'trap \"\" TERM; echo $PPID $$; sleep 600' & wait")
-LOCAL_EXPIRY_MESSAGE = "it could not be extended; sending SIGTERM to the command, then SIGKILL in"
+LOCAL_EXPIRY_MESSAGE = "because it could not be extended"
 
 
 @pytest.mark.parametrize(
     ("loss", "command", "message"),
     [
         *(
-            ("deleted", command, "deleted")
+            ("deleted", command, "disappeared")
             for command in (COMMAND_WITH_CHILD, COMMAND_IGNORING_SIGTERM, LEAVES_CHILD_BEHIND)
         ),
         ("taken", COMMAND_IGNORING_SIGTERM, "a different owner"),
@@ -650,7 +650,7 @@ async def test_failed_release_is_reported_after_command_exits(
         running.process.send_signal(signal.SIGUSR1)
         code, _, err = await running.communicate()
         if loss == "key":
-            assert (code, "deleted" in err) == (74, True)
+            assert (code, "disappeared" in err) == (74, True)
             assert "the command had already exited with code 0" in err
         else:
             assert (code, "release" in err) == (0, True)

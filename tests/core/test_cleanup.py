@@ -223,3 +223,20 @@ async def test_shard_that_is_down_does_not_stop_the_releases_on_other_shards(
     spy.errors = dict.fromkeys(down, TransientError("request timed out"))
     await client.aclose()
     assert set(await leftover_keys(redis)) == {f"aiodlock:{{{name}}}" for name in down}
+
+
+@pytest.mark.parametrize("gives_up", ["after the last retry", "when the client closes"])
+async def test_release_that_is_given_up_logs_its_last_error(
+    client: LockClient, spy: ReleaseSpy, caplog: pytest.LogCaptureFixture, gives_up: str
+) -> None:
+    lease = await client.lock("a").acquire()
+    spy.errors["a"] = TransientError("request timed out")
+    with pytest.raises(ServerUnreachable):
+        await lease.release()
+    spy.errors["a"] = NotAllowedError("WRONGPASS")
+    await asyncio.sleep(5)
+    assert logged_warnings(caplog) == []
+    await (asyncio.sleep(60) if gives_up == "after the last retry" else client.aclose())
+    assert logged_warnings(caplog) == [
+        "Failed to release lock 'a', which may stay held until it expires: WRONGPASS"
+    ]

@@ -123,8 +123,8 @@ async def test_wait_timeout_is_honored_during_an_outage(
 ) -> None:
     """`wait_timeout` covers connecting and all requests, plus the time for the last attempt.
 
-    A waiter that recently saw the holder raises LockTimeout. The others raise ServerUnreachable and
-    never return None. A single attempt is limited by `request_timeout`.
+    A waiter that recently saw the holder raises LockTimeout if it only ran out of time. The others
+    raise ServerUnreachable and never return None. A single attempt is limited by `request_timeout`.
     """
     # A refused connection is retried, and the last attempt may begin just as the timeout ends.
     single_s = 0.25 + (LAST_ATTEMPT_S if kind == "refusing" else 0)
@@ -147,10 +147,11 @@ async def test_wait_timeout_is_honored_during_an_outage(
                 ),
             }
             await traffic.run_concurrently(cases)
-            with pytest.raises(LockTimeout) as caught:
+            expected = ServerUnreachable if kind == "refusing" else LockTimeout
+            with pytest.raises(expected) as caught:
                 await held
     assert 0.5 <= round(held_for.elapsed_s, 3) <= 0.5 + LAST_ATTEMPT_S
-    assert caught.value.holder == "another library"
+    assert kind == "refusing" or "held by another library" in str(caught.value)
     for locks in (new, connected, polling, single):
         await locks.aclose()  # Waits for the background cleanup.
 
@@ -857,3 +858,18 @@ async def test_greedy_holder_alternates_with_a_waiter(
     await asyncio.gather(work(0), work(1))
     # At the start and at the end, one task may have no competitor.
     assert all(a != b for a, b in itertools.pairwise(order[1:39])), order
+
+
+@pytest.mark.parametrize("outage_s", [0.05, 1.0])
+async def test_outage_after_a_recent_refusal_is_not_reported_as_a_busy_lock(
+    redis: Redis, server: LockServer, outage_s: float
+) -> None:
+    await redis.set(key_for("a"), "another holder", px=60_000)
+    async with proxied_client(server) as (_, waiter):
+        attempt = asyncio.ensure_future(waiter.lock("a").try_acquire(wait_timeout=1.5))
+        await asyncio.sleep(1.5 - outage_s)
+        server.kill()
+        with pytest.raises(ServerUnreachable):
+            await attempt
+        server.restart()
+        await asyncio.sleep(2)

@@ -13,6 +13,7 @@ keep the waiter's key alive and reuse the most recent result.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -30,6 +31,7 @@ from ..._core.backend import (
     ReleaseResult,
     SupportsQueue,
     Waiter,
+    has_timed_out,
 )
 from ..._core.errors import LockError, TransientError
 from ..._core.records import Diagnosis, LockSnapshot, NameListing
@@ -163,11 +165,14 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             result = await self._request("acquire", name, poll, timeout)
         except ConnectError:
             acquisition.needs_release = acquisition.was_sent = contender.needs_release
+            local_waiters.refused_at = -math.inf
             raise
         except TransientError:
+            if not has_timed_out(requested_at, timeout):
+                local_waiters.refused_at = -math.inf
             # The final attempt before the caller stops waiting has a short timeout, so it can time
             # out even though etcd is healthy. If etcd recently reported that the lock is held,
-            # return that result instead of reporting etcd as unavailable.
+            # and has not failed since, return that result instead of reporting an outage.
             if (
                 local_waiters.last_refusal
                 and timeout <= LAST_ATTEMPT_TIMEOUT_S
@@ -290,18 +295,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
                 return ReleaseResult(True, None, was_retried=False)
             return await self._request("release", acquisition.name, release, deadline - clock.now())
 
-        try:
-            return await (retry_request(attempt, timeout) if retry else attempt(timeout))
-        except (TransientError, LockError):
-            if contender.needs_release:
-                # Not every caller keeps retrying a failed release, and etcd may keep the key beyond
-                # its TTL, for example after a leader election. Schedule a background task to retry
-                # from the time when the key is due to expire.
-                expires_at = contender.lease.expires_at if contender.lease else clock.now()
-                self._cleanup.schedule(
-                    contender, expires_at, partial(attempt, self._request_timeout)
-                )
-            raise
+        return await (retry_request(attempt, timeout) if retry else attempt(timeout))
 
     async def force_release(
         self, name: str, token: str, *, is_shared: bool, timeout: float
@@ -343,9 +337,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         return build_name_listing(names, pattern, limit)
 
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
-        return Diagnosis.from_results(
-            await diagnostics.diagnose(self._gateway, self._prefix, ttl=ttl, timeout=timeout)
-        )
+        return await diagnostics.diagnose(self._gateway, self._prefix, ttl=ttl, timeout=timeout)
 
     async def aclose(self) -> None:
         try:

@@ -17,7 +17,6 @@ from redis.exceptions import ResponseError
 from aiodlock import (
     LeaseLostError,
     LockClient,
-    LockTimeout,
     NotAllowedError,
     ServerUnreachable,
     UnsupportedFeatureError,
@@ -28,7 +27,7 @@ from tests.backends.redis.test_sentinel_failover import SentinelDeployment
 from tests.conftest import MakeClient
 from tests.support.cli_runner import CliRunner
 from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
-from tests.support.internals import _grace, _keys
+from tests.support.internals import AcquireLimits, RedisBackend, _grace, _keys
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.grace_model import GraceRedisModel
@@ -45,10 +44,19 @@ def approx(seconds: float) -> Any:
     return pytest.approx(seconds, abs=0.1)
 
 
+async def assert_grace_period(client: LockClient, name: str = "a") -> None:
+    with pytest.raises(ServerUnreachable, match="until its grace period"):
+        await client.lock(name).try_acquire()
+
+
 async def end_grace_period(client: LockClient, redis: Redis) -> None:
     """Start the first grace period of a new server, and end it by making the marker look old."""
-    assert await client.lock("first").try_acquire() is None
-    await redis.expire(MARKER, 86_400)
+    await assert_grace_period(client, "first")
+    await redis.eval(
+        "redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]):gsub('%d+$', '0')), 'KEEPTTL')",
+        1,
+        MARKER,
+    )
 
 
 @pytest.fixture
@@ -119,11 +127,11 @@ async def test_client_with_a_shorter_period_follows_the_longer_one_and_warns(
 ) -> None:
     short = make_client(failover_grace=1)
     await lose_lock(server, redis)
-    await short.lock("a").try_acquire()
-    await holder.lock("a").try_acquire()
-    with pytest.raises(LockTimeout):
+    await assert_grace_period(short)
+    await assert_grace_period(holder)
+    with pytest.raises(ServerUnreachable, match="grace period"):
         await short.lock("a").acquire(wait_timeout=GRACE_S - 1)
-    await make_client(failover_grace=2).lock("a").try_acquire()
+    await assert_grace_period(make_client(failover_grace=2))
     await asyncio.sleep(0.1)
     assert "failover_grace=2, but another client has used failover_grace=9" in caplog.text
 
@@ -147,20 +155,49 @@ async def test_nothing_is_granted_during_the_grace_period(
         assert time.monotonic() - started_at == approx(GRACE_S)
 
 
+@pytest.mark.parametrize("wait_timeout", [0, 1])
+async def test_grace_period_is_an_error_for_every_kind_of_acquisition(
+    holder: LockClient, server: Any, wait_timeout: float
+) -> None:
+    server.replication_id += 1
+    for lock in (holder.lock("a"), holder.reader("b"), holder.semaphore("c", permits=2)):
+        with pytest.raises(ServerUnreachable, match="grace period"):
+            await lock.try_acquire(wait_timeout=wait_timeout)
+    with pytest.raises(ServerUnreachable, match="grace period"):
+        async with holder.all("a", "d", wait_timeout=wait_timeout):
+            pass
+
+
+async def test_waiters_inside_the_client_report_the_grace_period_until_it_ends(
+    server: Any, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RedisBackend, "acquire_limits", AcquireLimits(10, 1))
+    server.replication_id = 1
+    locks = make_client(failover_grace=GRACE_S)
+    first, *others = (asyncio.ensure_future(locks.lock("a").acquire()) for _ in range(4))
+    await asyncio.sleep(1)
+    await assert_grace_period(locks)
+    lease = await first
+    assert await locks.lock("a").try_acquire() is None
+    for task in others:
+        task.cancel()
+    await asyncio.wait(others)
+    await lease.release()
+
+
 async def test_waiters_report_the_grace_period_and_outlast_it(
     server: Any, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     server.replication_id = 1
     locks = make_client(failover_grace=60)
-    with pytest.raises(LockTimeout, match=r"for another 59\.0 s .* grace period") as caught:
+    with pytest.raises(ServerUnreachable, match=r"for another 59\.0 s.* Likely causes .* backup"):
         await locks.lock("a").acquire(wait_timeout=1)
-    assert (caught.value.holder, caught.value.ttl_left) == (None, approx(59))
     async with locks.lock("a"):  # A wait without a timeout would give up after 30 s of an outage.
         pass
     first, second = (r.getMessage() for r in caplog.records if r.levelno >= logging.WARNING)
-    assert "No locks are granted for another 60.0 s" in first
+    assert "grants no locks for another 60.0 s" in first
     assert "Still waiting for lock 'a'" in second
-    assert "the grace period" in second
+    assert "grace period" in second
 
 
 async def test_reservation_is_not_confirmed_during_the_grace_period(
@@ -202,7 +239,7 @@ async def test_reservation_does_not_outlast_the_grace_period(
         await redis.rename(f"replica:{key}", key)
     server.replication_id += 1
 
-    assert await locks.lock("b").try_acquire() is None  # This starts the grace period.
+    await assert_grace_period(locks, "b")  # This starts the grace period.
     await asyncio.sleep(grace_s + 0.01)
     proxy.heal()
     async with await waiter as third:
@@ -239,7 +276,7 @@ async def test_lock_is_not_handed_off_during_the_grace_period(
     previous_token = int((time.time() + 2) * 1e6)
     server.replication_id += 1
     if has_begun:
-        assert await rival.lock("b").try_acquire() is None
+        await assert_grace_period(rival, "b")
     if action == "break":
         assert await getattr(rival, kind)("a").break_lock()
     else:
@@ -268,7 +305,7 @@ async def test_ticket_is_adopted_only_after_the_grace_period(
     lease = await holder.lock("a").acquire()
     await lose_lock(server, redis)
     ticket = await lease.hand_over(within=60)
-    with pytest.raises(LockTimeout, match="grace period"):
+    with pytest.raises(ServerUnreachable, match="grace period"):
         await rival.adopt(ticket)
     await asyncio.sleep(GRACE_S)
     async with rival.adopt(ticket) as adopted:
@@ -484,9 +521,8 @@ async def test_new_primary_extends_only_after_the_sentinel_window(
     async with locks.lock("a") as lease:
         deployment.announce()
         await asyncio.sleep(0.6)
-        with pytest.raises(LockTimeout) as caught:
+        with pytest.raises(ServerUnreachable, match=f"for another {GRACE_S + 2:.1f} s"):
             await locks.lock("b").acquire(wait_timeout=0)
-        assert caught.value.ttl_left == approx(GRACE_S + 2)
         with pytest.raises(ServerUnreachable, match="leases cannot be extended"):
             await lease.extend()
         await asyncio.sleep(GRACE_S + 1)
@@ -507,7 +543,8 @@ async def test_returning_to_the_same_server_starts_a_grace_period(
         sentinel.epoch = 2
     await asyncio.sleep(0.6)
     deployment.old.resume()
-    assert await attempt is None
+    with pytest.raises(ServerUnreachable, match="grace period"):
+        await attempt
 
 
 async def test_primary_is_used_only_while_a_majority_names_it(
@@ -566,11 +603,27 @@ async def test_service_named_memory_has_grace_periods(
     hosts = ",".join(f"127.0.0.1:{sentinel.port}" for sentinel in deployment.sentinels)
     url = f"redis+sentinel://{hosts}/memory?sentinel_protocol=2"
     async with LockClient.from_url(url, failover_grace=GRACE_S) as locks:
-        with pytest.raises(LockTimeout, match="grace period"):
+        with pytest.raises(ServerUnreachable, match="grace period"):
             await locks.lock("a").acquire(wait_timeout=0)
 
 
 # A real server
+
+
+@pytest.mark.realtime
+async def test_eviction_of_volatile_keys_starts_no_grace_period() -> None:
+    async with (
+        lock_server("--maxmemory-policy", "volatile-lru") as server,
+        Redis.from_url(server.url) as redis,
+        LockClient.from_url(server.url, failover_grace=60) as locks,
+    ):
+        await end_grace_period(locks, redis)
+        await redis.set("cached", "value", ex=600)
+        await redis.config_set("maxmemory", 1)  # Evicts every key that has a TTL.
+        await redis.config_set("maxmemory", 0)
+        assert not await redis.exists("cached")
+        async with locks.lock("a", wait_timeout=0):
+            assert await redis.pttl(KEYS.lock) > 0
 
 
 @pytest.mark.realtime
@@ -650,6 +703,5 @@ async def test_run_command_waits_for_the_grace_period(server: LockServer) -> Non
 
     arguments = ("-m", "aiodlock", "run", "--url", server.url, "--failover-grace", "20", "-n")
     code, _, stderr = await asyncio.to_thread(run_python, *arguments, "a", "--", "true")
-    assert code == 75
-    assert "no locks are granted for another" in stderr
-    assert "the grace period after a restart or failover" in stderr
+    assert code == 69
+    assert "grants no locks for another" in stderr
