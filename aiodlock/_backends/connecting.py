@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import math
 import os
 import ssl
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from typing import Any, Final, TypeVar
 
 from .._core import clock
@@ -83,6 +84,55 @@ async def open_connection(
         await discard_attempts(keep=None)
         raise
     return winner.result()
+
+
+async def connect_to_any(
+    targets: Sequence[_T],
+    connect: Callable[[_T], Coroutine[Any, Any, Any]],
+    spread_s: float,
+    close: Callable[[Any], object] | None = None,
+) -> tuple[_T, Any]:
+    """Return the first target that accepts a connection, and that connection.
+
+    The attempts run concurrently, but their start times are evenly spaced over `spread_s` seconds.
+    If an attempt fails, the next attempt starts immediately. This function has no timeout, so the
+    caller must apply one. If several attempts succeed, the unused connections go to `close`.
+
+    Raises:
+        ExceptionGroup: Every attempt failed. It has one error per target, in the same order.
+    """
+
+    def close_unused(attempt: asyncio.Task[Any]) -> None:
+        if _has_succeeded(attempt) and close is not None:
+            close(attempt.result())
+
+    attempts: dict[asyncio.Task[Any], _T] = {}
+    pending: set[asyncio.Task[Any]] = set()
+    try:
+        while pending or len(attempts) < len(targets):
+            delay_s = None
+            if len(attempts) < len(targets):
+                target, delay_s = targets[len(attempts)], spread_s / len(targets)
+                attempt = asyncio.create_task(
+                    run_connect(functools.partial(connect, target)), name="aiodlock connect"
+                )
+                attempts[attempt] = target
+                pending.add(attempt)
+            done, pending = await asyncio.wait(
+                pending, timeout=delay_s, return_when=asyncio.FIRST_COMPLETED
+            )
+            for attempt in done:
+                if not attempt.exception():
+                    return attempts.pop(attempt), attempt.result()
+        errors = [error for attempt in attempts if (error := attempt.exception())]
+        raise BaseExceptionGroup("all connection attempts failed", errors)
+    finally:
+        for attempt in attempts:
+            # This block also runs if the coroutine is garbage-collected before it finishes. By then
+            # the event loop may be closed, and cancelling a task would raise RuntimeError.
+            if not attempt.get_loop().is_closed():
+                attempt.cancel()
+                attempt.add_done_callback(close_unused)
 
 
 async def run_connect(connect: Callable[[], Awaitable[_T]]) -> _T:

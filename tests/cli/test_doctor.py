@@ -178,6 +178,7 @@ CASES: dict[str, tuple[FactsMutator, FactsMutator]] = {
     "untested-server": (with_info(dragonfly_version="df-1.2"), with_info(valkey_version="99.0")),
     "sentinel": (with_info(server_mode="sentinel"), with_info(server_mode="standalone")),
     "sentinel-managed": (with_fields(sentinel_count=3), with_fields(sentinel_count=None)),
+    "unlisted-sentinels": (with_fields(unlisted_sentinels="4 known, 3 listed"), NO_CHANGE),
     "check-skipped": (with_fields(unavailable={"INFO": "NOPERM"}), NO_CHANGE),
     "slots-uncovered": (with_cluster(ok="16383"), with_cluster()),
     "single-cluster-node": (with_cluster(nodes="3"), with_cluster(nodes="1")),

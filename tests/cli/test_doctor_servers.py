@@ -323,7 +323,7 @@ async def test_missing_cluster_permissions_are_reported() -> None:
         rules = (*MINIMAL_PERMISSIONS, *CLUSTER_PERMISSIONS, *SHARDED_PERMISSIONS, "+asking")
         async with create_acl_user(server, *rules) as cluster_user:
             with_ = await run_doctor(cluster_user.url(server))
-    assert without.bad["missing-permissions"] == "missing: +cluster|slots +command"
+    assert without.bad["missing-permissions"] == "missing: +cluster|slots"
     assert without.bad["asking-denied"] == "missing: +asking"
     assert without.bad["broadcast-notifications"] == "cannot run SPUBLISH, SSUBSCRIBE, SUNSUBSCRIBE"
     assert (with_.code, with_.kinds) == (0, {"check-skipped"})

@@ -17,9 +17,10 @@ import asyncpg
 
 from ..._core.credentials import Credentials
 from ..._core.errors import NotAllowedError, TransientError
+from ..connecting import connect_to_any
 from ..resolver import resolve_endpoint
 from ..urls import Endpoint
-from .connector import AsyncpgLoopProxy, connect_to_any
+from .connector import AsyncpgLoopProxy
 from .url import parse_postgres_url
 
 _log = logging.getLogger("aiodlock")
@@ -109,7 +110,7 @@ class PostgresDatabase:
         connect = functools.partial(self._connect_to_host, user=user or None, password=password)
         hosts = self._hosts
         try:
-            host, connection = await connect_to_any(hosts, connect, _HOST_SPREAD_S)
+            host, connection = await connect_to_any(hosts, connect, _HOST_SPREAD_S, _terminate)
         except ExceptionGroup as group:
             errors = group.exceptions
         else:
@@ -136,7 +137,9 @@ class PostgresDatabase:
             )
 
         try:
-            self._last_ip, connection = await connect_to_any(ips, connect, _ADDRESS_SPREAD_S)
+            self._last_ip, connection = await connect_to_any(
+                ips, connect, _ADDRESS_SPREAD_S, _terminate
+            )
         except ExceptionGroup as group:
             errors = group.exceptions
         else:
@@ -224,6 +227,10 @@ def translate_error(error: BaseException, name: str) -> NotAllowedError | Transi
         )
     translated.__cause__ = error.original_error if isinstance(error, TransientError) else error
     return translated
+
+
+def _terminate(connection: Any) -> None:
+    connection.terminate()
 
 
 def _combine_errors(errors: Sequence[Exception]) -> Exception:

@@ -1,61 +1,9 @@
-"""Try several hosts and IP addresses, and use the first that accepts a connection."""
+"""Make asyncpg connect to a chosen IP address, and let its attempts be cancelled quietly."""
 
 from __future__ import annotations
 
 import asyncio
-import functools
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, TypeVar
-
-from ..connecting import run_connect
-
-_T = TypeVar("_T")
-
-
-async def connect_to_any(
-    targets: Sequence[_T], connect: Callable[[_T], Coroutine[Any, Any, Any]], spread_s: float
-) -> tuple[_T, Any]:
-    """Return the first target that accepts a connection, and that connection.
-
-    The attempts run concurrently, but their start times are evenly spaced over `spread_s` seconds.
-    If an attempt fails, the next attempt starts immediately. This function has no timeout, so the
-    caller must apply one.
-
-    Raises:
-        ExceptionGroup: Every attempt failed. It has one error per target, in the same order.
-    """
-    attempts: dict[asyncio.Task[Any], _T] = {}
-    pending: set[asyncio.Task[Any]] = set()
-    try:
-        while pending or len(attempts) < len(targets):
-            delay_s = None
-            if len(attempts) < len(targets):
-                target, delay_s = targets[len(attempts)], spread_s / len(targets)
-                attempt = asyncio.create_task(
-                    run_connect(functools.partial(connect, target)), name="aiodlock connect"
-                )
-                attempts[attempt] = target
-                pending.add(attempt)
-            done, pending = await asyncio.wait(
-                pending, timeout=delay_s, return_when=asyncio.FIRST_COMPLETED
-            )
-            for attempt in done:
-                if not attempt.exception():
-                    return attempts.pop(attempt), attempt.result()
-        errors = [error for attempt in attempts if (error := attempt.exception())]
-        raise BaseExceptionGroup("all connection attempts failed", errors)
-    finally:
-        for attempt in attempts:
-            # This block also runs if the coroutine is garbage-collected before it finishes. By then
-            # the event loop may be closed, and cancelling a task would raise RuntimeError.
-            if not attempt.get_loop().is_closed():
-                attempt.cancel()
-                attempt.add_done_callback(_close_losing_connection)
-
-
-def _close_losing_connection(attempt: asyncio.Task[Any]) -> None:
-    if not attempt.cancelled() and not attempt.exception():
-        attempt.result().terminate()
+from typing import Any
 
 
 def _ignore_late_tls_reply(protocol: Any) -> Any:

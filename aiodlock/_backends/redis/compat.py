@@ -43,8 +43,7 @@ INTERNALS: Final = (
 CLUSTER_INTERNALS: Final = (
     "redis.asyncio.cluster:ClusterNode.acquire_connection",
     "redis.asyncio.cluster:ClusterNode.release",
-    "redis.asyncio.cluster:NodesManager.move_slot",
-    "redis.asyncio.cluster:NodesManager.initialize",
+    "redis.asyncio.cluster:NodesManager.remap_host_port",
 )
 
 
@@ -73,8 +72,7 @@ def check_cluster_support() -> None:
     Raises:
         RuntimeError: redis-py is too old, or lacks an undocumented attribute that aiodlock uses.
     """
-    # After a node fails, aiodlock reloads the cluster's slot map and tells redis-py to try the
-    # other nodes first. That option (`last_failed_node_name`) requires redis-py 8.0 or later.
+    # Cluster support is tested only with redis-py 8.
     if int(redis.__version__.split(".")[0]) < 8:
         raise RuntimeError(
             f"Redis Cluster requires redis-py 8.0 or newer, found {redis.__version__}. "

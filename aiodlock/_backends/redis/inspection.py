@@ -18,6 +18,7 @@ from ..._core import tokens
 from ..._core.errors import NoMajorityError, TransientError
 from ..._core.records import HolderRecord, LockSnapshot, NameListing, ResultRecord, WaiterRecord
 from ..listing import build_name_listing, filter_names, get_literal_prefix
+from .connection.cluster import SlotMap
 from .connection.protocol import (
     LuaScript,
     SimpleScriptCall,
@@ -229,18 +230,21 @@ class _NameScan:
         """
         nodes: dict[str, Any] = {server.label: server.client}
         if isinstance(server.client, RedisCluster):
+            slots = SlotMap(server.client)
             try:
-                async with asyncio.timeout(self.timeout):
-                    await server.client.initialize()
+                await slots.load(self.timeout, spread_s=self.timeout / 4)
             except Exception as error:
                 return {server.label: _describe_or_raise_scan_error(error, server)}
-            nodes = {primary.name: primary for primary in server.client.get_primaries()}
+            nodes = {primary.name: primary for primary in slots.list_primaries()}
         errors = dict.fromkeys(nodes, "")
         for label, node in nodes.items():
             try:
                 await self._scan_node(node)
             except Exception as error:
                 errors[label] = _describe_or_raise_scan_error(error, server)
+            finally:
+                if node is not server.client:
+                    await node.disconnect()
         return errors
 
     async def _scan_node(self, node: Any) -> None:

@@ -539,8 +539,23 @@ async def test_majority_counts_sentinels_that_the_client_was_not_given(
 ) -> None:
     del deployment.sentinels[1:]
     async with LockClient(deployment.redis(), failover_grace=GRACE_S) as locks:
-        with pytest.raises(ServerUnreachable, match="requires 2 Sentinels"):
+        with pytest.raises(ServerUnreachable, match="requires 2 Sentinels") as error:
             await locks.lock("a").acquire(wait_timeout=1)
+    assert "know of 3 Sentinels, but the client lists 1. List every" in str(error.value)
+
+
+async def test_error_gives_the_answer_of_each_sentinel(deployment: SentinelDeployment) -> None:
+    behind, ahead, dead = deployment.sentinels
+    deployment.announce(1)
+    dead.kill()
+    async with LockClient(deployment.redis(), failover_grace=GRACE_S) as locks:
+        with pytest.raises(ServerUnreachable) as error:
+            await locks.lock("a").acquire(wait_timeout=20)
+    message = str(error.value)
+    assert f"{behind.port}: 127.0.0.1:{deployment.old.port} in epoch 0" in message
+    assert f"{ahead.port}: 127.0.0.1:{deployment.new.port} in epoch 1" in message
+    assert f"{dead.port}: Error" in message
+    assert "SENTINEL RESET" not in message
 
 
 async def test_sentinel_that_is_listed_twice_has_one_vote(deployment: SentinelDeployment) -> None:

@@ -45,8 +45,8 @@ MINIMAL_PERMISSIONS: Final = (
     *("+publish", "+subscribe"),
 )
 
-# Additional permissions that redis-py needs for cluster discovery.
-CLUSTER_PERMISSIONS: Final = ("+cluster|slots", "+command")
+# Additional permissions for cluster discovery.
+CLUSTER_PERMISSIONS: Final = ("+cluster|slots",)
 # Optional permissions that keep a cluster from broadcasting notifications to all nodes.
 SHARDED_PERMISSIONS: Final = ("+spublish", "+ssubscribe", "+sunsubscribe")
 

@@ -4,25 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import random
 from collections.abc import Callable
+from typing import Any
 
 from redis.asyncio import Connection, RedisCluster
 from redis.asyncio.cluster import ClusterNode
-from redis.exceptions import AskError, AuthenticationError, MovedError, RedisClusterException
+from redis.crc import REDIS_CLUSTER_HASH_SLOTS
+from redis.exceptions import AskError, MovedError
 
 from ...._core.errors import TransientError
 from ...._core.tasks import cancel_and_wait, create_shared_task
-from ..compat import list_idle_connections
+from ...connecting import connect_to_any
 from .multiplexer import Multiplexer
 from .protocol import (
     AUTH_ERRORS,
     CLIENT_ERRORS,
     BorrowedConnection,
     ConnectionSource,
+    decode_text,
     describe_error,
     has_tls_enabled,
     make_timeout_error,
-    reload_tls_files,
+    pack_command,
 )
 from .router import PrimaryRouter
 
@@ -43,11 +47,108 @@ class ClusterConnectionSource:
         self._node.release(connection)
 
 
+class SlotMap:
+    """The primary that serves each hash slot, as reported by `CLUSTER SLOTS`.
+
+    redis-py's own map is not used. redis-py asks one node at a time, so a silent node blocks it,
+    and it forgets the configured addresses, which may be the only ones that outlive the nodes.
+
+    Attributes:
+        nodes: The known primaries and replicas, by name.
+        owners: The primary for each slot that has one.
+    """
+
+    def __init__(self, cluster: RedisCluster) -> None:
+        self._cluster = cluster
+        self.nodes: dict[str, ClusterNode] = {}
+        self.owners: list[ClusterNode | None] = [None] * REDIS_CLUSTER_HASH_SLOTS
+        self._unanswered: set[str] = set()
+        self._last_error: Exception | None = None
+
+    def list_primaries(self) -> list[ClusterNode]:
+        return list({node.name: node for node in self.owners if node}.values())
+
+    def add_node(self, host: str, port: int) -> ClusterNode:
+        """Return the node that announces this address, and remember it."""
+        node = self._create_node(*self._cluster.nodes_manager.remap_host_port(host, port))
+        return self.nodes.setdefault(node.name, node)
+
+    async def load(self, timeout: float, *, spread_s: float, ask_last: str = "") -> None:
+        """Ask the configured addresses and the known nodes, and use the first map that arrives.
+
+        The queries start over `spread_s` seconds, so a healthy cluster usually gets only one.
+
+        Raises:
+            TransientError: No node sent a map within `timeout` seconds.
+            RedisError: No node sent a map, and at least one denied the login or the command.
+        """
+        cluster = self._cluster
+        nodes = list({*cluster.startup_nodes, *cluster.get_nodes(), *self.nodes.values()})
+        # A node that is cut off from the cluster sends an outdated map, so vary the order.
+        random.shuffle(nodes)
+        nodes.sort(key=lambda node: node.name == ask_last)
+        self._unanswered = {node.name for node in nodes}
+        try:
+            async with asyncio.timeout(timeout):
+                # redis-py subscribes to a streaming credential provider when it initializes. If
+                # the provider is used before that, it may stop streaming for good.
+                if hasattr(cluster.get_connection_kwargs().get("credential_provider"), "on_next"):
+                    await cluster.initialize()
+                sender, ranges = await connect_to_any(nodes, self._query, spread_s)
+        except TimeoutError:
+            raise self.make_timeout_error() from self._last_error
+        except ExceptionGroup as group:
+            for error in group.exceptions:
+                if isinstance(error, AUTH_ERRORS):
+                    raise error from None
+            errors = zip(nodes, map(describe_error, group.exceptions), strict=True)
+            details = "; ".join(sorted(f"{node.name}: {error}" for node, error in errors))
+            raise TransientError(
+                f"cannot fetch the cluster slot map: {details}"
+            ) from self._last_error
+        self.nodes, self.owners = {}, [None] * REDIS_CLUSTER_HASH_SLOTS
+        self._last_error = None
+        for first, last, *members in ranges:
+            # A node that does not know its own address sends an empty host.
+            primary, *_ = [
+                self.add_node(decode_text(host or b"") or sender.host, port)
+                for host, port, *_ in members
+            ]
+            self.owners[first : last + 1] = [primary] * (last + 1 - first)
+
+    def make_timeout_error(self) -> TransientError:
+        """Return an error that names the addresses from which a map is still awaited."""
+        addresses = ", ".join(sorted(self._unanswered))
+        return make_timeout_error(f"cluster slot map from {addresses}", self._last_error)
+
+    def _create_node(self, host: str, port: int) -> ClusterNode:
+        options: dict[str, Any] = self._cluster.get_connection_kwargs()
+        return ClusterNode(host, port, **options)
+
+    async def _query(self, node: ClusterNode) -> Any:
+        try:
+            source = ClusterConnectionSource(self._create_node(node.host, int(node.port)))
+            borrowed = await BorrowedConnection.from_source(source)
+            try:
+                await borrowed.send(pack_command("CLUSTER", "SLOTS"))
+                reply = await borrowed.read()
+            finally:
+                await borrowed.release()
+            if isinstance(reply, Exception):
+                raise reply
+            if not reply:  # The node is new, or was removed from the cluster.
+                raise TransientError("the node reports no hash slots")
+        except Exception as error:
+            self._unanswered.discard(node.name)
+            self._last_error = error
+            raise
+        return reply
+
+
 class ClusterRouter:
     """Routes each request to the cluster node that serves the hash slot of its key.
 
-    The router uses redis-py's map of slots to nodes, and refreshes the map when it may be out of
-    date.
+    The router refreshes its map of slots to nodes when the map may be out of date.
     """
 
     has_one_primary = False
@@ -64,6 +165,7 @@ class ClusterRouter:
         self.connect_timeout = connect_timeout
         self._refresh_timeout = request_timeout
         self._cluster = cluster
+        self._slots = SlotMap(cluster)
         self.uses_tls = has_tls_enabled(cluster)
         self._on_lost = on_lost
         self._request_timeout = request_timeout
@@ -74,11 +176,8 @@ class ClusterRouter:
         self._is_closed = False
         # The node that failed most recently. When the slot map is refreshed, this node is asked
         # last.
-        self._last_failed_node: str | None = None
+        self._last_failed_node = ""
         self._refresh_task: asyncio.Task[Exception | None] | None = None
-        # The error from the last refresh of the slot map. It is included in the error message if
-        # the next refresh times out.
-        self._last_error: Exception | None = None
 
     @property
     def is_connecting(self) -> bool:
@@ -121,15 +220,9 @@ class ClusterRouter:
         return ClusterConnectionSource(self._get_node_or_raise(key))
 
     async def get_redirect_source(self, error: AskError) -> ConnectionSource:
-        manager = self._cluster.nodes_manager
+        node = self._slots.add_node(error.host, error.port)
         if isinstance(error, MovedError):
-            await manager.move_slot(error)
-        node = self._cluster.get_node(host=error.host, port=error.port)
-        if node is None:
-            self._needs_refresh = True
-            raise TransientError(
-                f"the cluster redirected the request to an unknown node ({error.host}:{error.port})"
-            )
+            self._slots.owners[error.slot_id] = node
         return ClusterConnectionSource(node)
 
     def report_node_failure(self, key: str) -> None:
@@ -145,13 +238,13 @@ class ClusterRouter:
 
     async def get_pubsub_source(self, timeout: float, node_name: str = "") -> ConnectionSource:
         if node_name:
-            if (node := self._cluster.get_node(node_name=node_name)) is None:
+            if (node := self._slots.nodes.get(node_name)) is None:
                 raise TransientError(f"the node {node_name} has left the cluster")
             return ClusterConnectionSource(node)
-        primaries = self._cluster.get_primaries()
+        primaries = self._slots.list_primaries()
         if not primaries:
             raise TransientError("the client has not discovered any cluster primaries yet")
-        return ClusterConnectionSource(self._cluster.get_random_primary_node())
+        return ClusterConnectionSource(random.choice(primaries))
 
     async def aclose(self) -> None:
         self._is_closed = True
@@ -160,10 +253,7 @@ class ClusterRouter:
             await primary.aclose()
 
     def _find_node(self, key: str) -> ClusterNode | None:
-        try:
-            return self._cluster.get_node_from_key(key)
-        except RedisClusterException:
-            return None
+        return self._slots.owners[self._cluster.keyslot(key)]
 
     def _get_node_or_raise(self, key: str) -> ClusterNode:
         node = self._find_node(key)
@@ -184,7 +274,7 @@ class ClusterRouter:
 
     def _mark_node_failed(self, node: str) -> None:
         """Mark the slot map as stale, because `node` may no longer be a primary."""
-        self._needs_refresh, self._last_failed_node = True, node or None
+        self._needs_refresh, self._last_failed_node = True, node
 
     def _on_connection_lost(self, node: str) -> None:
         self._mark_node_failed(node)
@@ -205,7 +295,7 @@ class ClusterRouter:
         refresh_task = self._start_refresh()
         await asyncio.wait((refresh_task,), timeout=timeout)
         if not refresh_task.done() or refresh_task.cancelled():
-            return make_timeout_error("cluster slot map", self._last_error)
+            return self._slots.make_timeout_error()
         return refresh_task.result()
 
     async def _fetch_slots(self) -> Exception | None:
@@ -214,57 +304,18 @@ class ClusterRouter:
         This method runs as a background task whose result may never be read. The error is returned
         rather than raised, so that asyncio does not log "Task exception was never retrieved".
         """
-        # The first load of the slot map opens two connections in sequence, so it gets twice the
-        # connect timeout. Later refreshes get only the request timeout, so that an unresponsive
-        # node does not delay the switch to a new primary. A slow network may need more time, so
-        # each refresh that times out doubles the limit for the next one, up to the connect timeout.
-        has_map = bool(self._cluster.get_primaries())
+        # The first load of the slot map gets the connect timeout. Later refreshes get only the
+        # request timeout, so that they are soon repeated if no node responds. A slow network may
+        # need more time, so each failure doubles the next limit, up to the connect timeout.
         try:
-            async with asyncio.timeout(
-                self._refresh_timeout if has_map else 2 * self.connect_timeout
-            ):
-                await self._load_slots_with_login_retry(has_map=has_map)
-        except Exception as error:  # A user's credential provider can raise any exception.
-            if isinstance(error, TimeoutError):
-                longer_timeout = min(2 * self._refresh_timeout, self.connect_timeout)
-                self._refresh_timeout = max(self._refresh_timeout, longer_timeout)
-            self._last_error = error
-            return _translate_slot_refresh_error(error)
-        self._needs_refresh, self._last_error = False, None
-        self._refresh_timeout = self._request_timeout
+            await self._slots.load(
+                self._refresh_timeout if self._slots.nodes else self.connect_timeout,
+                spread_s=self._request_timeout / 4,
+                ask_last=self._last_failed_node,
+            )
+        except Exception as error:
+            longer_timeout = min(2 * self._refresh_timeout, self.connect_timeout)
+            self._refresh_timeout = max(self._refresh_timeout, longer_timeout)
+            return error
+        self._needs_refresh, self._refresh_timeout = False, self._request_timeout
         return None
-
-    async def _load_slots_with_login_retry(self, *, has_map: bool) -> None:
-        try:
-            await self._load_slots(has_map=has_map)
-        except CLIENT_ERRORS as error:
-            # A short-lived password from a credential provider may have expired just before it was
-            # used. Try once more, which asks the provider for the password again.
-            has_provider = self._cluster.get_connection_kwargs().get("credential_provider")
-            cause = _translate_slot_refresh_error(error)
-            if not has_provider or not isinstance(cause, AuthenticationError):
-                raise
-            await self._load_slots(has_map=has_map)
-
-    async def _load_slots(self, *, has_map: bool) -> None:
-        manager = self._cluster.nodes_manager
-        for node in (*manager.startup_nodes.values(), *self._cluster.get_nodes()):
-            reload_tls_files(list_idle_connections(node))
-        await self._cluster.initialize()
-        if has_map or not self._cluster.get_primaries():
-            await manager.initialize(last_failed_node_name=self._last_failed_node)
-
-
-def _translate_slot_refresh_error(error: Exception) -> Exception:
-    """Return the authentication or permission error that caused `error`, if there is one.
-
-    Otherwise, return a `TransientError` that wraps `error`.
-    """
-    cause: BaseException | None = error
-    while cause is not None:
-        if isinstance(cause, AUTH_ERRORS):
-            return cause
-        cause = cause.__cause__ or cause.__context__
-    failure = TransientError(f"cannot fetch the cluster slot map: {describe_error(error)}")
-    failure.__cause__ = error
-    return failure

@@ -34,6 +34,7 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from ...._core import clock
 from ...._core.tasks import cancel_and_wait, create_shared_task
 from ...connecting import DEFAULT_CONNECT_TIMEOUT_S, open_connection
+from ...urls import Endpoint
 from ..compat import list_idle_connections, prefer_open_connections
 from .multiplexer import Multiplexer
 from .protocol import (
@@ -172,6 +173,13 @@ class SentinelMonitor:
         """Make the next call to `resolve_primary` query the Sentinels."""
         self._checked_at = -math.inf
 
+    def describe_unlisted(self) -> str:
+        """Return both numbers if the Sentinels know more Sentinels than are listed, or else ""."""
+        known, listed = self._count_sentinels(), len(self._manager.sentinels)
+        if known == listed:
+            return ""
+        return f"the Sentinels know of {known} Sentinels, but the client lists {listed}"
+
     def start_primary_check(self) -> asyncio.Task[None]:
         """Start querying the Sentinels, unless that is already in progress, and return the task.
 
@@ -241,6 +249,10 @@ class SentinelMonitor:
             if not running or self._has_majority_reported(since=started_at):
                 return
             await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+
+    def _count_sentinels(self) -> int:
+        counts = (report.sentinel_count for report in self._reports.values())
+        return max([len(self._manager.sentinels), *counts])
 
     def _has_majority_reported(self, *, since: float) -> bool:
         count = sum(report.requested_at >= since for report in self._reports.values())
@@ -375,7 +387,7 @@ class MajorityMonitor(SentinelMonitor):
         # When a majority of the Sentinels last agreed on the primary. Each Sentinel in that
         # majority was queried at a different time, and this is the earliest of those times.
         self._confirmed_at = -math.inf
-        self._required_votes = len(manager.sentinels) // 2 + 1
+        self._sentinel_count = len(manager.sentinels)
         self._connection_epochs: weakref.WeakKeyDictionary[Connection, int | None] = (
             weakref.WeakKeyDictionary()
         )
@@ -400,11 +412,12 @@ class MajorityMonitor(SentinelMonitor):
     def describe_rejection(self) -> str:
         if self.is_fresh_at(self._checked_at):
             return super().describe_rejection()
-        errors = f" ({self._describe_errors()})" if self._errors else ""
+        answers = "; ".join(map(self._describe_answer, self._manager.sentinels))
+        advice = f"; {self._advise_on_unlisted()}" if self.describe_unlisted() else ""
         return (
-            f"failover_grace requires {self._required_votes} Sentinels to agree on the primary "
-            f"for {self._service!r}, but too few of the {len(self._manager.sentinels)} configured "
-            f"Sentinels responded with the same address{errors}"
+            f"failover_grace requires {self._sentinel_count // 2 + 1} Sentinels to agree on the "
+            f"primary for {self._service!r} within {_MAX_CHECK_AGE_S} s, but too few did "
+            f"(last answers: {answers}){advice}"
         )
 
     async def resolve_primary(self) -> HostPort:
@@ -420,25 +433,45 @@ class MajorityMonitor(SentinelMonitor):
 
     def _choose_primary(self) -> None:
         # A Sentinel that is listed more than once must not get more than one vote.
-        by_sentinel = {}
-        for sentinel, report in self._reports.items():
-            options = sentinel.connection_pool.connection_kwargs
-            by_sentinel[options.get("host"), options.get("port"), options.get("path")] = report
+        by_sentinel = {_get_address(sentinel): report for sentinel, report in self._reports.items()}
         reports = sorted(by_sentinel.values(), key=lambda report: -report.requested_at)
         # The client may have been configured with only some of the Sentinels, so also use the total
         # that the Sentinels themselves report. Otherwise, two clients with incomplete lists could
         # each find a majority for a different primary.
-        counts = (report.sentinel_count for report in reports)
-        self._required_votes = max([len(self._manager.sentinels), *counts]) // 2 + 1
+        previous_count, self._sentinel_count = self._sentinel_count, self._count_sentinels()
+        if self._sentinel_count > previous_count:
+            _log.warning(
+                "Locks may become unavailable, because failover_grace needs a majority of all "
+                "Sentinels for service %r: %s",
+                self._service,
+                self._advise_on_unlisted(),
+            )
         votes: Counter[tuple[int, HostPort]] = Counter()
         for report in reports:
             votes[report.epoch, report.address] += 1
-            if votes[report.epoch, report.address] == self._required_votes:
+            if votes[report.epoch, report.address] == self._sentinel_count // 2 + 1:
                 self.epoch, self.address = report.epoch, report.address
                 self._confirmed_at = report.requested_at
 
     def _warn_if_all_unreachable(self) -> None:
         """Skip the base class's warning. If no Sentinel responds, `resolve_primary` raises."""
+
+    def _describe_answer(self, sentinel: Redis) -> str:
+        answer = "none"
+        if report := self._reports.get(sentinel):
+            answer = f"{Endpoint(*report.address)} in epoch {report.epoch}"
+        return f"{_get_address(sentinel)}: {self._errors.get(sentinel, answer)}"
+
+    def _advise_on_unlisted(self) -> str:
+        return (
+            f"{self.describe_unlisted()}. List every running Sentinel. If Sentinels were removed, "
+            f"run 'SENTINEL RESET {self._service}' on each Sentinel, 30 s apart"
+        )
+
+
+def _get_address(sentinel: Redis) -> str:
+    options = sentinel.connection_pool.connection_kwargs
+    return options.get("path") or f"{options.get('host')}:{options.get('port')}"
 
 
 class SentinelConnectionSource:

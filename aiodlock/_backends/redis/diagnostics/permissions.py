@@ -61,7 +61,7 @@ _REQUIRED_COMMANDS: Final[tuple[tuple[str, ...], ...]] = (
     ("EVALSHA", _INSPECT_SHA, *_INSPECT_ARGS),
 )
 # ASKING must come last, because it changes how the node handles the command that follows it.
-_CLUSTER_COMMANDS: Final = (("CLUSTER", "SLOTS"), ("COMMAND", "COUNT"), ("ASKING",))
+_CLUSTER_COMMANDS: Final = (("CLUSTER", "SLOTS"), ("ASKING",))
 
 
 async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:

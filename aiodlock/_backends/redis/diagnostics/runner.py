@@ -7,10 +7,12 @@ from collections.abc import Sequence
 from contextlib import aclosing
 from typing import Any
 
+from ...._core.errors import TransientError
 from ...._core.records import Diagnosis
 from ...connecting import resolve_connect_timeout
 from ...diagnostics import DiagnosticsConfig
 from ...urls import Endpoint
+from ..connection.cluster import SlotMap
 from ..connection.protocol import CLIENT_ERRORS
 from ..connection.sentinel import SentinelMonitor
 from ..inspection import RedisServer
@@ -60,8 +62,8 @@ async def _collect_primaries(url: RedisUrl, config: DiagnosticsConfig) -> list[S
     if url.topology in ("standalone", "unix"):
         return [await collect_facts(url, config)]
     try:
-        primaries = await _find_primaries(url, config.request_timeout)
-    except CLIENT_ERRORS as error:
+        primaries, unlisted_sentinels = await _find_primaries(url, config.request_timeout)
+    except (TransientError, *CLIENT_ERRORS) as error:
         if url.topology == "sentinel":
             return [ServerFacts(url.address, classify_error(error, has_responded=False))]
         # The lookup of the cluster's primaries failed. Run the checks on the nodes listed in the
@@ -74,11 +76,12 @@ async def _collect_primaries(url: RedisUrl, config: DiagnosticsConfig) -> list[S
         return nodes
     nodes = await asyncio.gather(*(collect_facts(url.for_node(at), config) for at in primaries))
     for node in nodes:
-        node.was_discovered = True
+        node.was_discovered, node.unlisted_sentinels = True, unlisted_sentinels
     return nodes
 
 
-async def _find_primaries(url: RedisUrl, timeout: float) -> list[Endpoint]:
+async def _find_primaries(url: RedisUrl, timeout: float) -> tuple[list[Endpoint], str]:
+    """Return the primaries, and the value for `ServerFacts.unlisted_sentinels`."""
     client: Any = url.create_client()
     try:
         if url.topology == "sentinel":
@@ -93,9 +96,9 @@ async def _find_primaries(url: RedisUrl, timeout: float) -> list[Endpoint]:
                 # connections that much time to open.
                 if connect_timeout:
                     await monitor.wait_for_first_report()
-                return [Endpoint(*await monitor.resolve_primary())]
-        async with asyncio.timeout(timeout + (url.connect_timeout or 0)):
-            await client.initialize()
-        return sorted(Endpoint(node.host, node.port) for node in client.get_primaries())
+                return [Endpoint(*await monitor.resolve_primary())], monitor.describe_unlisted()
+        slots = SlotMap(client)
+        await slots.load(timeout + (url.connect_timeout or 0), spread_s=timeout / 4)
+        return sorted(Endpoint(node.host, int(node.port)) for node in slots.list_primaries()), ""
     finally:
         await close_client(client)
