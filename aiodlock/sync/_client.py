@@ -381,7 +381,7 @@ def _release_leases_at_exit() -> None:
         # Wait for the releases, and for any timed-out acquisitions to leave the server's queues.
         async with asyncio.timeout(_EXIT_TIMEOUT_S):
             for runtime in runtimes:
-                await runtime.cleanup.flush()
+                await runtime.flush_releases()
 
     if runtimes:
         background_loop.Call(release).finish()

@@ -221,7 +221,7 @@ async def _revoke_leases(
     for controller in controllers:
         controller.mark_lost(reason, cancel_scopes=False)
     if controllers:
-        release_task = controllers[0].background.start(release_all(), "releasing")
+        release_task = controllers[0].context.background.start(release_all(), "releasing")
         # If the calling task holds one of the lost leases, it may be cancelled during this wait.
         # Shield the wait so that the releases finish first. Each release has its own timeout, so
         # the wait does not need one.

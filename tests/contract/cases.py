@@ -1161,7 +1161,7 @@ def short_timeout() -> float:
 
 async def finish_cleanup(locks: LockClient) -> None:
     """Wait for cleanup that a cancelled or timed-out call left running because it was slow."""
-    await locks._get_or_create_runtime().cleanup.flush()
+    await locks._get_or_create_runtime().flush_releases()
 
 
 async def assert_key_outlives_deadline(harness: BackendHarness, lease: Lease) -> None:

@@ -20,7 +20,7 @@ from aiodlock import (
 )
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.support.holders import warm_up
+from tests.support.holders import key_for, warm_up
 from tests.support.internals import AcquireLimits, RedisBackend, TransientError, _cleanup
 from tests.support.redis.keys import is_clean
 from tests.support.redis.traffic import logged_warnings
@@ -142,7 +142,7 @@ async def test_number_of_failed_releases_is_limited(
     assert set(spy.names) == {"0", "1"}
     spy.errors.clear()
     await asyncio.sleep(5)
-    assert client._get_or_create_runtime().cleanup._failed == set()
+    assert client._get_or_create_runtime().get_cleanup("0")._failed == set()
 
 
 @pytest.mark.parametrize("in_blocks", [False, True], ids=["leases", "blocks"])
@@ -211,3 +211,15 @@ async def test_close_releases_thousands_of_leases_on_a_real_server(
     await client.aclose()
     assert await is_clean(redis)
     assert ({lease.state for lease in leases}, logged_warnings(caplog)) == ({"released"}, [])
+
+
+async def test_shard_that_is_down_does_not_stop_the_releases_on_other_shards(
+    client: LockClient, spy: ReleaseSpy, redis: Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The failing releases come first, and are more than the limit on requests in flight."""
+    leases = await acquire_many(client, 4 * MAX_IN_FLIGHT)
+    down = [lease.name for lease in leases[: 2 * MAX_IN_FLIGHT]]
+    monkeypatch.setattr(RedisBackend, "get_shard", lambda _, name: "down" if name in down else "up")
+    spy.errors = dict.fromkeys(down, TransientError("request timed out"))
+    await client.aclose()
+    assert [lease.name for lease in leases if await redis.exists(key_for(lease.name))] == down

@@ -50,7 +50,7 @@ async def test_rejected_plain_lock_does_not_hand_off_to_a_shared_lock_waiter(
         with pytest.raises(WrongLockTypeError):
             await locks.lock("x").acquire(wait_timeout=wait_timeout)
         await asyncio.sleep(0)
-        await locks._runtime.cleanup.flush()  # type: ignore[union-attr]
+        await locks._runtime.flush_releases()  # type: ignore[union-attr]
         assert await shared_driver.redis.exists(shared_driver.keys.lock) == 0
     assert all(ttl_ms > 0 for ttl_ms in (await get_ttls(shared_driver.redis, "")).values())
     await shared_driver.acquire_all(waiter)
@@ -83,7 +83,7 @@ async def test_unrelated_sorted_set_is_rejected_and_not_modified(
     for call in (lock.try_acquire(), lock.acquire(wait_timeout=5), lock.inspect()):
         with pytest.raises(WrongLockTypeError):
             await call
-    await locks._runtime.cleanup.flush()  # type: ignore[union-attr]
+    await locks._runtime.flush_releases()  # type: ignore[union-attr]
     assert await redis.zcard(KEY) == len(scores)
     assert await leftover_keys(redis) == [KEY]
 

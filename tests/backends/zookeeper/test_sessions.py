@@ -346,7 +346,7 @@ async def test_cancellation_at_any_loop_iteration_leaves_no_znode(
             task.cancel()
             await asyncio.wait([task])
             assert task.cancelled() or task.result()
-            await locks._get_or_create_runtime().cleanup.flush()
+            await locks._get_or_create_runtime().flush_releases()
             assert len(await harness.leftovers()) == 1
 
 
