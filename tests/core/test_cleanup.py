@@ -20,9 +20,9 @@ from aiodlock import (
 )
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.support.holders import key_for, warm_up
+from tests.support.holders import warm_up
 from tests.support.internals import AcquireLimits, RedisBackend, TransientError, _cleanup
-from tests.support.redis.keys import is_clean
+from tests.support.redis.keys import is_clean, leftover_keys
 from tests.support.redis.traffic import logged_warnings
 from tests.support.timing import approx_s
 
@@ -222,4 +222,4 @@ async def test_shard_that_is_down_does_not_stop_the_releases_on_other_shards(
     monkeypatch.setattr(RedisBackend, "get_shard", lambda _, name: "down" if name in down else "up")
     spy.errors = dict.fromkeys(down, TransientError("request timed out"))
     await client.aclose()
-    assert [lease.name for lease in leases if await redis.exists(key_for(lease.name))] == down
+    assert set(await leftover_keys(redis)) == {f"aiodlock:{{{name}}}" for name in down}

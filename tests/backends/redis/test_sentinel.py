@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import LeaseLostError, LockClient, LostReason, ServerUnreachable, redispy
+from aiodlock import LeaseLostError, LockClient, LostReason, ServerUnreachable
 from aiodlock.fencing import RedisFence
 from tests.support.internals import _keys
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
@@ -202,14 +202,11 @@ async def test_unknown_service_name_is_reported_in_the_error(
         assert "MasterNotFound" in type(error.value.__cause__).__name__
 
 
-async def test_sentinel_client_raises_in_forked_child(
+async def test_sentinel_client_works_in_forked_child(
     deployment: SentinelDeployment,
 ) -> None:
-    """The child cannot use the parent's connections to the Sentinels."""
-    child, parent = await forking.run_fork_program("sentinel", deployment.sentinels)
-    assert child.startswith("child: RuntimeError: ")
-    assert "cannot be used after a fork" in child
-    assert parent == "parent: held"
+    output = await forking.run_fork_program("sentinel", deployment.sentinels)
+    assert output == ["child: held", "parent: held"]
 
 
 async def test_planned_failover_moves_every_api_to_the_new_primary(
@@ -222,12 +219,12 @@ async def test_planned_failover_moves_every_api_to_the_new_primary(
         deployment.client() as other,
     ):
         fence = RedisFence(other)
-        async with locks.lock("before"), redispy.Lock(other, "before", timeout=60):
-            pass
+        async with locks.lock("before"):
+            await fence.claim_once("before")
         old, new = await deployment.get_master(), await deployment.get_replica()
         await deployment.fail_over()
         await deployment.wait_for_failover(old)
         await asyncio.sleep(2)  # The documented limit.
-        async with locks.lock("a"), redispy.Lock(other, "b", timeout=60):
+        async with locks.lock("a"):
             await fence.claim_once("c")
-            assert await execute_command(new, "EXISTS", KEY, "b", "aiodlock-fence:once:{c}") == 3
+            assert await execute_command(new, "EXISTS", KEY, "aiodlock-fence:once:{c}") == 2

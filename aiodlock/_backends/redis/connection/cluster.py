@@ -6,22 +6,24 @@ import asyncio
 import functools
 import random
 from collections.abc import Callable
+from contextlib import aclosing
 from typing import Any
 
-from redis.asyncio import Connection, RedisCluster
-from redis.asyncio.cluster import ClusterNode
+from redis.asyncio import RedisCluster
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS
 from redis.exceptions import AskError, MovedError
 
 from ...._core.errors import TransientError
 from ...._core.tasks import cancel_and_wait, create_shared_task
 from ...connecting import connect_to_any
+from ...urls import Endpoint
 from .multiplexer import Multiplexer
 from .protocol import (
     AUTH_ERRORS,
     CLIENT_ERRORS,
-    BorrowedConnection,
     ConnectionSource,
+    Connector,
+    RedisConnection,
     decode_text,
     describe_error,
     has_tls_enabled,
@@ -31,22 +33,6 @@ from .protocol import (
 from .router import PrimaryRouter
 
 
-class ClusterConnectionSource:
-    """Adapts a redis-py `ClusterNode` to the `ConnectionSource` interface."""
-
-    def __init__(self, node: ClusterNode) -> None:
-        self._node = node
-
-    def get_available_connection(self) -> Connection:
-        return self._node.acquire_connection()
-
-    async def ensure_connection(self, connection: Connection) -> None:
-        await connection.connect()  # type: ignore[no-untyped-call]
-
-    async def release(self, connection: Connection) -> None:
-        self._node.release(connection)
-
-
 class SlotMap:
     """The primary that serves each hash slot, as reported by `CLUSTER SLOTS`.
 
@@ -54,24 +40,29 @@ class SlotMap:
     and it forgets the configured addresses, which may be the only ones that outlive the nodes.
 
     Attributes:
-        nodes: The known primaries and replicas, by name.
-        owners: The primary for each slot that has one.
+        nodes: The addresses of the known primaries and replicas, by name.
+        owners: The name of each slot's primary, or "" if the slot has none.
     """
 
     def __init__(self, cluster: RedisCluster) -> None:
         self._cluster = cluster
-        self.nodes: dict[str, ClusterNode] = {}
-        self.owners: list[ClusterNode | None] = [None] * REDIS_CLUSTER_HASH_SLOTS
-        self._unanswered: set[str] = set()
+        self._connector = Connector(cluster)
+        self.nodes: dict[str, Endpoint] = {}
+        self.owners = [""] * REDIS_CLUSTER_HASH_SLOTS
+        self._unanswered: set[Endpoint] = set()
         self._last_error: Exception | None = None
 
-    def list_primaries(self) -> list[ClusterNode]:
-        return list({node.name: node for node in self.owners if node}.values())
+    def list_primaries(self) -> list[str]:
+        return sorted(set(self.owners) - {""})
 
-    def add_node(self, host: str, port: int) -> ClusterNode:
-        """Return the node that announces this address, and remember it."""
-        node = self._create_node(*self._cluster.nodes_manager.remap_host_port(host, port))
-        return self.nodes.setdefault(node.name, node)
+    def get_source(self, node: str) -> ConnectionSource:
+        return functools.partial(self._connector.open, self.nodes[node])
+
+    def add_node(self, host: str, port: int) -> str:
+        """Remember the node that announces this address, and return its name."""
+        address = Endpoint(*self._cluster.nodes_manager.remap_host_port(host, port))
+        self.nodes[str(address)] = address
+        return str(address)
 
     async def load(self, timeout: float, *, spread_s: float, ask_last: str = "") -> None:
         """Ask the configured addresses and the known nodes, and use the first map that arrives.
@@ -83,16 +74,18 @@ class SlotMap:
             RedisError: No node sent a map, and at least one denied the login or the command.
         """
         cluster = self._cluster
-        nodes = list({*cluster.startup_nodes, *cluster.get_nodes(), *self.nodes.values()})
+        given = (*cluster.startup_nodes, *cluster.get_nodes())
+        nodes = list({*(Endpoint(at.host, int(at.port)) for at in given), *self.nodes.values()})
         # A node that is cut off from the cluster sends an outdated map, so vary the order.
         random.shuffle(nodes)
-        nodes.sort(key=lambda node: node.name == ask_last)
-        self._unanswered = {node.name for node in nodes}
+        nodes.sort(key=lambda node: str(node) == ask_last)
+        self._unanswered = set(nodes)
         try:
             async with asyncio.timeout(timeout):
                 # redis-py subscribes to a streaming credential provider when it initializes. If
                 # the provider is used before that, it may stop streaming for good.
-                if hasattr(cluster.get_connection_kwargs().get("credential_provider"), "on_next"):
+                provider = cluster.get_connection_kwargs().get("credential_provider")
+                if hasattr(provider, "on_next") and not cluster.get_nodes():
                     await cluster.initialize()
                 sender, ranges = await connect_to_any(nodes, self._query, spread_s)
         except TimeoutError:
@@ -102,11 +95,11 @@ class SlotMap:
                 if isinstance(error, AUTH_ERRORS):
                     raise error from None
             errors = zip(nodes, map(describe_error, group.exceptions), strict=True)
-            details = "; ".join(sorted(f"{node.name}: {error}" for node, error in errors))
+            details = "; ".join(sorted(f"{node}: {error}" for node, error in errors))
             raise TransientError(
                 f"cannot fetch the cluster slot map: {details}"
             ) from self._last_error
-        self.nodes, self.owners = {}, [None] * REDIS_CLUSTER_HASH_SLOTS
+        self.nodes, self.owners = {}, [""] * REDIS_CLUSTER_HASH_SLOTS
         self._last_error = None
         for first, last, *members in ranges:
             # A node that does not know its own address sends an empty host.
@@ -118,28 +111,20 @@ class SlotMap:
 
     def make_timeout_error(self) -> TransientError:
         """Return an error that names the addresses from which a map is still awaited."""
-        addresses = ", ".join(sorted(self._unanswered))
+        addresses = ", ".join(map(str, sorted(self._unanswered)))
         return make_timeout_error(f"cluster slot map from {addresses}", self._last_error)
 
-    def _create_node(self, host: str, port: int) -> ClusterNode:
-        options: dict[str, Any] = self._cluster.get_connection_kwargs()
-        return ClusterNode(host, port, **options)
-
-    async def _query(self, node: ClusterNode) -> Any:
+    async def _query(self, node: Endpoint) -> Any:
         try:
-            source = ClusterConnectionSource(self._create_node(node.host, int(node.port)))
-            borrowed = await BorrowedConnection.from_source(source)
-            try:
-                await borrowed.send(pack_command("CLUSTER", "SLOTS"))
-                reply = await borrowed.read()
-            finally:
-                await borrowed.release()
+            async with aclosing(await self._connector.open(node)) as connection:
+                await connection.send(pack_command("CLUSTER", "SLOTS"))
+                reply = await connection.read()
             if isinstance(reply, Exception):
                 raise reply
             if not reply:  # The node is new, or was removed from the cluster.
                 raise TransientError("the node reports no hash slots")
         except Exception as error:
-            self._unanswered.discard(node.name)
+            self._unanswered.discard(node)
             self._last_error = error
             raise
         return reply
@@ -197,9 +182,9 @@ class ClusterRouter:
             # Refreshing the slot map can hang, for example if a firewall has dropped an idle
             # connection. If the old map has a node for this key, wait for only half of the timeout,
             # so that there is still time to try that node.
-            error = await self._refresh_slots(timeout / 2 if self._find_node(key) else timeout)
+            error = await self._refresh_slots(timeout / 2 if self.get_node_name(key) else timeout)
             is_denied = error is not None and not isinstance(error, TransientError)
-            if error is not None and (is_denied or self._find_node(key) is None):
+            if error is not None and (is_denied or not self.get_node_name(key)):
                 raise error
         node = self._get_node_or_raise(key)
         try:
@@ -207,23 +192,29 @@ class ClusterRouter:
                 key, deadline - loop.time()
             )
         except (TransientError, *CLIENT_ERRORS):
-            self._mark_node_failed(node.name)
+            self._mark_node_failed(node)
             raise
 
     def get_node_name(self, key: str) -> str:
-        node = self._find_node(key)
-        return "" if node is None else node.name
+        return self._slots.owners[self._cluster.keyslot(key)]
 
     async def get_connection_source(self, key: str) -> ConnectionSource:
         self._mark_node_failed(self.get_node_name(key))
         await self._refresh_slots(self._request_timeout / 4)
-        return ClusterConnectionSource(self._get_node_or_raise(key))
+        return self._slots.get_source(self._get_node_or_raise(key))
+
+    async def list_primaries(self, timeout: float) -> dict[str, ConnectionSource]:
+        if self._needs_refresh:
+            error = await self._refresh_slots(timeout)
+            if error is not None and not self._slots.nodes:
+                raise error
+        return {node: self._slots.get_source(node) for node in self._slots.list_primaries()}
 
     async def get_redirect_source(self, error: AskError) -> ConnectionSource:
         node = self._slots.add_node(error.host, error.port)
         if isinstance(error, MovedError):
             self._slots.owners[error.slot_id] = node
-        return ClusterConnectionSource(node)
+        return self._slots.get_source(node)
 
     def report_node_failure(self, key: str) -> None:
         # Refresh the slot map now instead of waiting for a redirect. A primary that is cut off from
@@ -233,18 +224,18 @@ class ClusterRouter:
         if not self._is_closed:
             self._start_refresh()
 
-    async def verify_primary(self, borrowed: BorrowedConnection) -> None:
+    async def verify_primary(self, connection: RedisConnection) -> None:
         """Do nothing, because a former primary rejects requests with MOVED or CLUSTERDOWN."""
 
     async def get_pubsub_source(self, timeout: float, node_name: str = "") -> ConnectionSource:
         if node_name:
-            if (node := self._slots.nodes.get(node_name)) is None:
+            if node_name not in self._slots.nodes:
                 raise TransientError(f"the node {node_name} has left the cluster")
-            return ClusterConnectionSource(node)
+            return self._slots.get_source(node_name)
         primaries = self._slots.list_primaries()
         if not primaries:
             raise TransientError("the client has not discovered any cluster primaries yet")
-        return ClusterConnectionSource(random.choice(primaries))
+        return self._slots.get_source(random.choice(primaries))
 
     async def aclose(self) -> None:
         self._is_closed = True
@@ -252,25 +243,26 @@ class ClusterRouter:
         for primary in self._primaries.values():
             await primary.aclose()
 
-    def _find_node(self, key: str) -> ClusterNode | None:
-        return self._slots.owners[self._cluster.keyslot(key)]
-
-    def _get_node_or_raise(self, key: str) -> ClusterNode:
-        node = self._find_node(key)
-        if node is None:
+    def _get_node_or_raise(self, key: str) -> str:
+        node = self.get_node_name(key)
+        if not node:
             self._needs_refresh = True
             raise TransientError(f"no cluster node serves the hash slot of {key}")
         return node
 
-    def _get_primary_router(self, node: ClusterNode) -> PrimaryRouter:
+    def _get_primary_router(self, node: str) -> PrimaryRouter:
         if self._is_closed:
             raise TransientError("the client was closed")
-        if node.name not in self._primaries:
-            on_lost = functools.partial(self._on_connection_lost, node.name)
-            self._primaries[node.name] = PrimaryRouter(
-                ClusterConnectionSource(node), on_lost, self._request_timeout, self.connect_timeout
+        if node not in self._primaries:
+            on_lost = functools.partial(self._on_connection_lost, node)
+            self._primaries[node] = PrimaryRouter(
+                self._slots.get_source(node),
+                on_lost,
+                self._request_timeout,
+                self.connect_timeout,
+                uses_tls=self.uses_tls,
             )
-        return self._primaries[node.name]
+        return self._primaries[node]
 
     def _mark_node_failed(self, node: str) -> None:
         """Mark the slot map as stale, because `node` may no longer be a primary."""
@@ -292,6 +284,8 @@ class ClusterRouter:
 
         If a refresh is already running, wait for it instead of starting another.
         """
+        if self._is_closed:
+            return TransientError("the client was closed")
         refresh_task = self._start_refresh()
         await asyncio.wait((refresh_task,), timeout=timeout)
         if not refresh_task.done() or refresh_task.cancelled():

@@ -99,6 +99,6 @@ async def _find_primaries(url: RedisUrl, timeout: float) -> tuple[list[Endpoint]
                 return [Endpoint(*await monitor.resolve_primary())], monitor.describe_unlisted()
         slots = SlotMap(client)
         await slots.load(timeout + (url.connect_timeout or 0), spread_s=timeout / 4)
-        return sorted(Endpoint(node.host, int(node.port)) for node in slots.list_primaries()), ""
+        return sorted(slots.nodes[node] for node in slots.list_primaries()), ""
     finally:
         await close_client(client)
