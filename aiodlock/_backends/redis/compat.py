@@ -9,8 +9,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 import redis
-from redis.asyncio import Connection, ConnectionPool, Redis, RedisCluster, SSLConnection
-from redis.asyncio.cluster import ClusterNode
+from redis.asyncio import Connection, ConnectionPool, Redis, RedisCluster
 from redis.asyncio.sentinel import SentinelConnectionPool
 from redis.credentials import CredentialProvider
 
@@ -42,17 +41,14 @@ _POOL_OPTION_PREFIXES: Final = (
 )
 
 # aiodlock depends on these undocumented parts of redis-py, which a minor release could remove.
-# Three more are optional: `Connection._writer` (see connection/transport.py), and
-# `SSLConnection.ssl_context` and `ClusterNode._free`, which are used to reload TLS files.
+# Two more are optional: `Connection._writer` (see connection/transport.py), and
+# `SSLConnection.ssl_context`, which is used to reload TLS files.
 INTERNALS: Final = (
     "redis.asyncio.connection:BaseParser.parse_error",
     "redis.asyncio:Redis.parse_response",
     "redis.asyncio.sentinel:SentinelManagedConnection.connect_to",
 )
-CLUSTER_INTERNALS: Final = (
-    "redis.asyncio.cluster:NodesManager.move_slot",
-    "redis.asyncio.cluster:NodesManager.initialize",
-)
+CLUSTER_INTERNALS: Final = ("redis.asyncio.cluster:NodesManager.remap_host_port",)
 # `RedisFence` needs these with Sentinel.
 FENCE_INTERNALS: Final = (
     *INTERNALS,
@@ -65,11 +61,7 @@ SENTINEL_POOL_ATTRIBUTES: Final = (
     *POOL_ATTRIBUTES,
     *("is_master", "master_address", "service_name", "sentinel_manager.sentinels"),
 )
-CLUSTER_ATTRIBUTES: Final = (
-    *("connection_kwargs", "startup_nodes", "nodes_manager.startup_nodes"),
-    *("nodes_manager.address_remap", "nodes_manager.require_full_coverage"),
-    "nodes_manager._dynamic_startup_nodes",
-)
+CLUSTER_ATTRIBUTES: Final = ("connection_kwargs", "startup_nodes", "nodes_manager")
 
 
 def check_redis_py_internals(names: tuple[str, ...] = INTERNALS, oldest: str = "5.2") -> None:
@@ -121,8 +113,7 @@ def check_cluster_support() -> None:
     Raises:
         RuntimeError: redis-py is too old, or lacks an undocumented attribute that aiodlock uses.
     """
-    # After a node fails, aiodlock reloads the cluster's slot map and tells redis-py to try the
-    # other nodes first. That option (`last_failed_node_name`) requires redis-py 8.0 or later.
+    # Cluster support is tested only with redis-py 8.
     if int(redis.__version__.split(".")[0]) < 8:
         raise RuntimeError(
             f"Redis Cluster requires redis-py 8.0 or newer, found {redis.__version__}. "
@@ -137,47 +128,11 @@ async def get_connection(pool: ConnectionPool) -> Connection:
     return connection
 
 
-def list_idle_connections(node: ClusterNode) -> list[Connection]:
-    """Return the idle connections of `node`, or nothing if redis-py no longer exposes them."""
-    return list(getattr(node, "_free", ()))
-
-
 def remove_pool_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return those options of a pool or cluster that also suit a connection outside of it."""
     return {
         name: value for name, value in options.items() if not name.startswith(_POOL_OPTION_PREFIXES)
     }
-
-
-class _NonStreamingProvider(CredentialProvider):
-    """Hides a provider's streaming interface, so that a client does not subscribe to it.
-
-    A streaming provider may have only one subscriber, which must remain the user's client.
-    """
-
-    def __init__(self, provider: CredentialProvider) -> None:
-        self._provider = provider
-
-    async def get_credentials_async(self) -> tuple[str] | tuple[str, str]:
-        return await self._provider.get_credentials_async()
-
-
-def copy_cluster_client(cluster: RedisCluster) -> RedisCluster:
-    """Return a client for loading the slot map of `cluster`, with its own connection pools."""
-    manager = cluster.nodes_manager
-    options = remove_pool_options(cluster.connection_kwargs)
-    options.pop("redis_connect_func", None)  # It only enables reading from replicas.
-    if provider := options.get("credential_provider"):
-        options["credential_provider"] = _NonStreamingProvider(provider)
-    nodes = (*cluster.startup_nodes, *manager.startup_nodes.values())
-    return RedisCluster(
-        startup_nodes=[ClusterNode(node.host, node.port) for node in nodes],
-        ssl=issubclass(cluster.connection_kwargs["connection_class"], SSLConnection),
-        address_remap=manager.address_remap,
-        require_full_coverage=manager.require_full_coverage,
-        dynamic_startup_nodes=manager._dynamic_startup_nodes,  # noqa: SLF001
-        **options,
-    )
 
 
 def check_resp3_support(client: Redis | RedisCluster) -> None:

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import random
 from collections.abc import Callable
+from contextlib import aclosing
+from typing import Any
 
 from redis.asyncio import RedisCluster
-from redis.asyncio.cluster import ClusterNode
-from redis.exceptions import AskError, AuthenticationError, MovedError, RedisClusterException
+from redis.crc import REDIS_CLUSTER_HASH_SLOTS
+from redis.exceptions import AskError, MovedError
 
 from ...._core.errors import TransientError
 from ...._core.tasks import cancel_and_wait, create_shared_task
-from ..compat import copy_cluster_client, list_idle_connections
+from ...connecting import connect_to_any
+from ...urls import Endpoint
 from .multiplexer import Multiplexer
 from .protocol import (
     AUTH_ERRORS,
@@ -20,19 +24,116 @@ from .protocol import (
     ConnectionSource,
     Connector,
     RedisConnection,
+    decode_text,
     describe_error,
     has_tls_enabled,
     make_timeout_error,
+    pack_command,
 )
 from .router import PrimaryRouter
+
+
+class SlotMap:
+    """The primary that serves each hash slot, as reported by `CLUSTER SLOTS`.
+
+    redis-py's own map is not used. redis-py asks one node at a time, so a silent node blocks it,
+    and it forgets the configured addresses, which may be the only ones that outlive the nodes.
+
+    Attributes:
+        nodes: The addresses of the known primaries and replicas, by name.
+        owners: The name of each slot's primary, or "" if the slot has none.
+    """
+
+    def __init__(self, cluster: RedisCluster) -> None:
+        self._cluster = cluster
+        self._connector = Connector(cluster)
+        self.nodes: dict[str, Endpoint] = {}
+        self.owners = [""] * REDIS_CLUSTER_HASH_SLOTS
+        self._unanswered: set[Endpoint] = set()
+        self._last_error: Exception | None = None
+
+    def list_primaries(self) -> list[str]:
+        return sorted(set(self.owners) - {""})
+
+    def get_source(self, node: str) -> ConnectionSource:
+        return functools.partial(self._connector.open, self.nodes[node])
+
+    def add_node(self, host: str, port: int) -> str:
+        """Remember the node that announces this address, and return its name."""
+        address = Endpoint(*self._cluster.nodes_manager.remap_host_port(host, port))
+        self.nodes[str(address)] = address
+        return str(address)
+
+    async def load(self, timeout: float, *, spread_s: float, ask_last: str = "") -> None:
+        """Ask the configured addresses and the known nodes, and use the first map that arrives.
+
+        The queries start over `spread_s` seconds, so a healthy cluster usually gets only one.
+
+        Raises:
+            TransientError: No node sent a map within `timeout` seconds.
+            RedisError: No node sent a map, and at least one denied the login or the command.
+        """
+        cluster = self._cluster
+        given = (*cluster.startup_nodes, *cluster.get_nodes())
+        nodes = list({*(Endpoint(at.host, int(at.port)) for at in given), *self.nodes.values()})
+        # A node that is cut off from the cluster sends an outdated map, so vary the order.
+        random.shuffle(nodes)
+        nodes.sort(key=lambda node: str(node) == ask_last)
+        self._unanswered = set(nodes)
+        try:
+            async with asyncio.timeout(timeout):
+                # redis-py subscribes to a streaming credential provider when it initializes. If
+                # the provider is used before that, it may stop streaming for good.
+                provider = cluster.get_connection_kwargs().get("credential_provider")
+                if hasattr(provider, "on_next") and not cluster.get_nodes():
+                    await cluster.initialize()
+                sender, ranges = await connect_to_any(nodes, self._query, spread_s)
+        except TimeoutError:
+            raise self.make_timeout_error() from self._last_error
+        except ExceptionGroup as group:
+            for error in group.exceptions:
+                if isinstance(error, AUTH_ERRORS):
+                    raise error from None
+            errors = zip(nodes, map(describe_error, group.exceptions), strict=True)
+            details = "; ".join(sorted(f"{node}: {error}" for node, error in errors))
+            raise TransientError(
+                f"cannot fetch the cluster slot map: {details}"
+            ) from self._last_error
+        self.nodes, self.owners = {}, [""] * REDIS_CLUSTER_HASH_SLOTS
+        self._last_error = None
+        for first, last, *members in ranges:
+            # A node that does not know its own address sends an empty host.
+            primary, *_ = [
+                self.add_node(decode_text(host or b"") or sender.host, port)
+                for host, port, *_ in members
+            ]
+            self.owners[first : last + 1] = [primary] * (last + 1 - first)
+
+    def make_timeout_error(self) -> TransientError:
+        """Return an error that names the addresses from which a map is still awaited."""
+        addresses = ", ".join(map(str, sorted(self._unanswered)))
+        return make_timeout_error(f"cluster slot map from {addresses}", self._last_error)
+
+    async def _query(self, node: Endpoint) -> Any:
+        try:
+            async with aclosing(await self._connector.open(node)) as connection:
+                await connection.send(pack_command("CLUSTER", "SLOTS"))
+                reply = await connection.read()
+            if isinstance(reply, Exception):
+                raise reply
+            if not reply:  # The node is new, or was removed from the cluster.
+                raise TransientError("the node reports no hash slots")
+        except Exception as error:
+            self._unanswered.discard(node)
+            self._last_error = error
+            raise
+        return reply
 
 
 class ClusterRouter:
     """Routes each request to the cluster node that serves the hash slot of its key.
 
-    The router uses redis-py's map of slots to nodes, and refreshes the map when it may be out of
-    date. The map belongs to a private copy of the client, because redis-py loads it through the
-    client's pools, which the application may have exhausted.
+    The router refreshes its map of slots to nodes when the map may be out of date.
     """
 
     has_one_primary = False
@@ -48,9 +149,8 @@ class ClusterRouter:
     ) -> None:
         self.connect_timeout = connect_timeout
         self._refresh_timeout = request_timeout
-        self._users_cluster = cluster
-        self._cluster = copy_cluster_client(cluster)
-        self._connector = Connector(cluster)
+        self._cluster = cluster
+        self._slots = SlotMap(cluster)
         self.uses_tls = has_tls_enabled(cluster)
         self._on_lost = on_lost
         self._request_timeout = request_timeout
@@ -61,11 +161,8 @@ class ClusterRouter:
         self._is_closed = False
         # The node that failed most recently. When the slot map is refreshed, this node is asked
         # last.
-        self._last_failed_node: str | None = None
+        self._last_failed_node = ""
         self._refresh_task: asyncio.Task[Exception | None] | None = None
-        # The error from the last refresh of the slot map. It is included in the error message if
-        # the next refresh times out.
-        self._last_error: Exception | None = None
 
     @property
     def is_connecting(self) -> bool:
@@ -85,9 +182,9 @@ class ClusterRouter:
             # Refreshing the slot map can hang, for example if a firewall has dropped an idle
             # connection. If the old map has a node for this key, wait for only half of the timeout,
             # so that there is still time to try that node.
-            error = await self._refresh_slots(timeout / 2 if self._find_node(key) else timeout)
+            error = await self._refresh_slots(timeout / 2 if self.get_node_name(key) else timeout)
             is_denied = error is not None and not isinstance(error, TransientError)
-            if error is not None and (is_denied or self._find_node(key) is None):
+            if error is not None and (is_denied or not self.get_node_name(key)):
                 raise error
         node = self._get_node_or_raise(key)
         try:
@@ -95,36 +192,29 @@ class ClusterRouter:
                 key, deadline - loop.time()
             )
         except (TransientError, *CLIENT_ERRORS):
-            self._mark_node_failed(node.name)
+            self._mark_node_failed(node)
             raise
 
     def get_node_name(self, key: str) -> str:
-        node = self._find_node(key)
-        return "" if node is None else node.name
+        return self._slots.owners[self._cluster.keyslot(key)]
 
     async def get_connection_source(self, key: str) -> ConnectionSource:
         self._mark_node_failed(self.get_node_name(key))
         await self._refresh_slots(self._request_timeout / 4)
-        return self._get_source(self._get_node_or_raise(key))
+        return self._slots.get_source(self._get_node_or_raise(key))
 
     async def list_primaries(self, timeout: float) -> dict[str, ConnectionSource]:
         if self._needs_refresh:
             error = await self._refresh_slots(timeout)
-            if error is not None and not self._cluster.get_primaries():
+            if error is not None and not self._slots.nodes:
                 raise error
-        return {node.name: self._get_source(node) for node in self._cluster.get_primaries()}
+        return {node: self._slots.get_source(node) for node in self._slots.list_primaries()}
 
     async def get_redirect_source(self, error: AskError) -> ConnectionSource:
-        manager = self._cluster.nodes_manager
+        node = self._slots.add_node(error.host, error.port)
         if isinstance(error, MovedError):
-            await manager.move_slot(error)
-        node = self._cluster.get_node(host=error.host, port=error.port)
-        if node is None:
-            self._needs_refresh = True
-            raise TransientError(
-                f"the cluster redirected the request to an unknown node ({error.host}:{error.port})"
-            )
-        return self._get_source(node)
+            self._slots.owners[error.slot_id] = node
+        return self._slots.get_source(node)
 
     def report_node_failure(self, key: str) -> None:
         # Refresh the slot map now instead of waiting for a redirect. A primary that is cut off from
@@ -139,54 +229,44 @@ class ClusterRouter:
 
     async def get_pubsub_source(self, timeout: float, node_name: str = "") -> ConnectionSource:
         if node_name:
-            if (node := self._cluster.get_node(node_name=node_name)) is None:
+            if node_name not in self._slots.nodes:
                 raise TransientError(f"the node {node_name} has left the cluster")
-            return self._get_source(node)
-        primaries = self._cluster.get_primaries()
+            return self._slots.get_source(node_name)
+        primaries = self._slots.list_primaries()
         if not primaries:
             raise TransientError("the client has not discovered any cluster primaries yet")
-        return self._get_source(self._cluster.get_random_primary_node())
+        return self._slots.get_source(random.choice(primaries))
 
     async def aclose(self) -> None:
         self._is_closed = True
         await cancel_and_wait(self._refresh_task)
         for primary in self._primaries.values():
             await primary.aclose()
-        await self._cluster.aclose()
 
-    def _get_source(self, node: ClusterNode) -> ConnectionSource:
-        return functools.partial(self._connector.open, (node.host, int(node.port)))
-
-    def _find_node(self, key: str) -> ClusterNode | None:
-        try:
-            return self._cluster.get_node_from_key(key)
-        except RedisClusterException:
-            return None
-
-    def _get_node_or_raise(self, key: str) -> ClusterNode:
-        node = self._find_node(key)
-        if node is None:
+    def _get_node_or_raise(self, key: str) -> str:
+        node = self.get_node_name(key)
+        if not node:
             self._needs_refresh = True
             raise TransientError(f"no cluster node serves the hash slot of {key}")
         return node
 
-    def _get_primary_router(self, node: ClusterNode) -> PrimaryRouter:
+    def _get_primary_router(self, node: str) -> PrimaryRouter:
         if self._is_closed:
             raise TransientError("the client was closed")
-        if node.name not in self._primaries:
-            on_lost = functools.partial(self._on_connection_lost, node.name)
-            self._primaries[node.name] = PrimaryRouter(
-                self._get_source(node),
+        if node not in self._primaries:
+            on_lost = functools.partial(self._on_connection_lost, node)
+            self._primaries[node] = PrimaryRouter(
+                self._slots.get_source(node),
                 on_lost,
                 self._request_timeout,
                 self.connect_timeout,
                 uses_tls=self.uses_tls,
             )
-        return self._primaries[node.name]
+        return self._primaries[node]
 
     def _mark_node_failed(self, node: str) -> None:
         """Mark the slot map as stale, because `node` may no longer be a primary."""
-        self._needs_refresh, self._last_failed_node = True, node or None
+        self._needs_refresh, self._last_failed_node = True, node
 
     def _on_connection_lost(self, node: str) -> None:
         self._mark_node_failed(node)
@@ -209,7 +289,7 @@ class ClusterRouter:
         refresh_task = self._start_refresh()
         await asyncio.wait((refresh_task,), timeout=timeout)
         if not refresh_task.done() or refresh_task.cancelled():
-            return make_timeout_error("cluster slot map", self._last_error)
+            return self._slots.make_timeout_error()
         return refresh_task.result()
 
     async def _fetch_slots(self) -> Exception | None:
@@ -218,63 +298,18 @@ class ClusterRouter:
         This method runs as a background task whose result may never be read. The error is returned
         rather than raised, so that asyncio does not log "Task exception was never retrieved".
         """
-        # The first load of the slot map opens two connections in sequence, so it gets twice the
-        # connect timeout. Later refreshes get only the request timeout, so that an unresponsive
-        # node does not delay the switch to a new primary. A slow network may need more time, so
-        # each refresh that times out doubles the limit for the next one, up to the connect timeout.
-        has_map = bool(self._cluster.get_primaries())
+        # The first load of the slot map gets the connect timeout. Later refreshes get only the
+        # request timeout, so that they are soon repeated if no node responds. A slow network may
+        # need more time, so each failure doubles the next limit, up to the connect timeout.
         try:
-            async with asyncio.timeout(
-                self._refresh_timeout if has_map else 2 * self.connect_timeout
-            ):
-                await self._load_slots_with_login_retry(has_map=has_map)
-        except Exception as error:  # A user's credential provider can raise any exception.
-            if isinstance(error, TimeoutError):
-                longer_timeout = min(2 * self._refresh_timeout, self.connect_timeout)
-                self._refresh_timeout = max(self._refresh_timeout, longer_timeout)
-            self._last_error = error
-            return _translate_slot_refresh_error(error)
-        self._needs_refresh, self._last_error = False, None
-        self._refresh_timeout = self._request_timeout
+            await self._slots.load(
+                self._refresh_timeout if self._slots.nodes else self.connect_timeout,
+                spread_s=self._request_timeout / 4,
+                ask_last=self._last_failed_node,
+            )
+        except Exception as error:
+            longer_timeout = min(2 * self._refresh_timeout, self.connect_timeout)
+            self._refresh_timeout = max(self._refresh_timeout, longer_timeout)
+            return error
+        self._needs_refresh, self._refresh_timeout = False, self._request_timeout
         return None
-
-    async def _load_slots_with_login_retry(self, *, has_map: bool) -> None:
-        try:
-            await self._load_slots(has_map=has_map)
-        except CLIENT_ERRORS as error:
-            # A short-lived password from a credential provider may have expired just before it was
-            # used. Try once more, which asks the provider for the password again.
-            has_provider = self._cluster.get_connection_kwargs().get("credential_provider")
-            cause = _translate_slot_refresh_error(error)
-            if not has_provider or not isinstance(cause, AuthenticationError):
-                raise
-            await self._load_slots(has_map=has_map)
-
-    async def _load_slots(self, *, has_map: bool) -> None:
-        # A cluster client subscribes to a streaming credential provider when it first connects. If
-        # the provider is used before that, it finds no subscriber and stops streaming for good.
-        provider = self._users_cluster.get_connection_kwargs().get("credential_provider")
-        if hasattr(provider, "on_next") and not self._users_cluster.get_nodes():
-            await self._users_cluster.initialize()
-        manager = self._cluster.nodes_manager
-        for node in (*manager.startup_nodes.values(), *self._cluster.get_nodes()):
-            for connection in list_idle_connections(node):
-                self._connector.share_tls_context(connection)
-        await self._cluster.initialize()
-        if has_map or not self._cluster.get_primaries():
-            await manager.initialize(last_failed_node_name=self._last_failed_node)
-
-
-def _translate_slot_refresh_error(error: Exception) -> Exception:
-    """Return the authentication or permission error that caused `error`, if there is one.
-
-    Otherwise, return a `TransientError` that wraps `error`.
-    """
-    cause: BaseException | None = error
-    while cause is not None:
-        if isinstance(cause, AUTH_ERRORS):
-            return cause
-        cause = cause.__cause__ or cause.__context__
-    failure = TransientError(f"cannot fetch the cluster slot map: {describe_error(error)}")
-    failure.__cause__ = error
-    return failure

@@ -122,7 +122,7 @@ class Connector:
         except Exception as error:
             raise TransientError(describe_error(error)) from error
 
-    def share_tls_context(self, connection: Connection) -> None:
+    def _share_tls_context(self, connection: Connection) -> None:
         """Give `connection` the shared TLS context, which is replaced when its files change.
 
         redis-py creates a context for each connection object and never reloads it. Creating one
@@ -141,7 +141,7 @@ class Connector:
         if address is not None:
             options["host"], options["port"] = address
         connection: Connection = _get_connection_class(self._template)(**options)
-        self.share_tls_context(connection)
+        self._share_tls_context(connection)
         return connection
 
 
