@@ -500,6 +500,36 @@ async def test_acquire_abandoned_before_connecting_is_never_sent(nodes: QuorumNo
         assert await nodes.admins[4].keys() == []
 
 
+@pytest.mark.virtual
+async def test_node_that_missed_a_release_gets_it_when_it_recovers(nodes: QuorumNodes) -> None:
+    """Otherwise, a few nodes that fail one after another would block a free lock."""
+    async with nodes.open_client() as locks:
+        await warm_up(locks)
+        lease = await locks.lock("n", ttl=60).acquire()
+        await asyncio.sleep(0.1)
+        nodes.proxies[4].black_hole()
+        assert await lease.release()
+        await asyncio.sleep(10)
+        assert await nodes.admins[4].exists(KEY)
+        nodes.proxies[4].heal(deliver=False)
+        await asyncio.sleep(10)
+        assert not await nodes.admins[4].exists(KEY)
+
+
+@pytest.mark.virtual
+async def test_closing_does_not_warn_about_a_release_that_only_a_minority_missed(
+    nodes: QuorumNodes, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with nodes.open_client(nodes=nodes.urls) as locks:
+        await warm_up(locks)
+        async with locks.lock("n"):
+            nodes.servers[4].kill()
+        await asyncio.sleep(5)
+        closing_at = time.monotonic()
+    assert time.monotonic() - closing_at < 0.1
+    assert caplog.messages == []
+
+
 # A node that stays unresponsive.
 
 

@@ -250,6 +250,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         if tokens.is_cooldown(token):
             values, is_shared = await self._find_cooldown_values(name, token, timeout / 2), False
         contender = QuorumContender(name, token, len(self._nodes), is_shared=is_shared)
+        contender.is_own = False
         for node, node_state in zip(self._nodes, contender.node_states, strict=True):
             node_state.acquisition.token = values.get(node.label, token)
             node_state.needs_release = True
@@ -560,6 +561,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     ) -> None:
         if isinstance(reply, WrongLockTypeError):
             reply = [0, NOT_A_LOCK]
+        if isinstance(reply, TransientError) and contender.is_own:
+            self._nodes[index].retry_release(contender.node_states[index].acquisition, call, reply)
         if not isinstance(reply, list):
             round_.record_failure(index, reply)
             return

@@ -73,4 +73,5 @@ class QuorumContender:
             for _ in range(node_count)
         ]
         self.fencing_token = 0  # 0 if fencing is off or no token has been chosen yet.
+        self.is_own = True  # False for `break_lock`, whose failure must have no later effect.
         self.is_released = False  # Once released, the lease must not be restored on any node.

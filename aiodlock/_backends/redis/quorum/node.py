@@ -10,6 +10,8 @@ from typing import Any, Final, TypeAlias
 from redis.exceptions import ResponseError
 
 from ...._core import clock
+from ...._core.backend import Acquisition, ReleaseResult
+from ...._core.cleanup import Cleanup
 from ...._core.errors import LockError, NotAllowedError, TransientError, WrongLockTypeError
 from ...._core.tasks import BackgroundTasks
 from ..commands import noop
@@ -23,6 +25,7 @@ _UNRESPONSIVE_AFTER_S: Final = 0.1
 # A failed node is retried after a delay that doubles with each consecutive failure.
 _MIN_RETRY_DELAY_S: Final = 0.02
 _MAX_RETRY_DELAY_S: Final = 1.0
+_MAX_RELEASE_RETRIES_IN_FLIGHT: Final = 16
 
 # A callback that receives the node's reply, or the error if the request failed.
 ReplyCallback: TypeAlias = Callable[["list[Any] | LockError | TransientError"], None]
@@ -49,6 +52,7 @@ class QuorumNode:
         self.label = label
         self._loop = asyncio.get_running_loop()
         self._background = background
+        self._request_timeout = request_timeout
         self.router = router_factory(noop)
         self._executor = ScriptExecutor(
             self.router,
@@ -68,6 +72,8 @@ class QuorumNode:
         self._failure_count = 0  # The number of consecutive failures.
         self._retry_at = 0.0
         self._last_error: LockError | TransientError = TransientError("no reply yet")
+        self._is_closing = False
+        self._cleanup = Cleanup(_MAX_RELEASE_RETRIES_IN_FLIGHT, lambda: self._is_closing)
 
     @property
     def is_connecting(self) -> bool:
@@ -114,8 +120,31 @@ class QuorumNode:
         )
         return future
 
+    def retry_release(
+        self, acquisition: Acquisition, call: ScriptCall, failure: TransientError
+    ) -> None:
+        """Repeat a release that failed on this node, until the node responds or the client closes.
+
+        A majority may already have released the lock. The leftover key would still cost the next
+        holder this node's vote, so that one more failed node would make the lock unavailable.
+        """
+
+        async def send(**_: bool) -> ReleaseResult:
+            # A minority of failed nodes must neither delay closing nor cause a warning.
+            try:
+                if not self._is_closing:
+                    await self._executor.execute(call, self._request_timeout)
+            except TransientError:
+                if not self._is_closing:
+                    raise
+            return ReleaseResult(False, None, was_retried=True)
+
+        self._cleanup.add(acquisition, send, failure=failure)
+
     async def aclose(self) -> None:
         """Wait for pending requests to finish or time out, then close the connection."""
+        self._is_closing = True
+        await self._cleanup.aclose()
         while self._pending:
             await asyncio.wait([future for _, future in self._pending.values()])
         await self.router.aclose()
