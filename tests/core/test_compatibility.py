@@ -11,7 +11,7 @@ from fastapi import Depends, FastAPI
 from httpx2 import ASGITransport, AsyncClient
 
 from aiodlock import LockClient
-from aiodlock.fastapi import Locked
+from aiodlock.fastapi import Locked, install
 from aiodlock.testing import LockServer
 from tests.support.processes.base import check_output
 
@@ -52,6 +52,7 @@ async def test_run_and_partition_accept_unresolvable_annotations(locks: LockClie
 @deferred_annotations
 async def test_fastapi_route_accepts_unresolvable_annotations(locks: LockClient) -> None:
     app = FastAPI()
+    install(app, locks)
 
     async def get_price() -> None: ...
 
@@ -59,7 +60,7 @@ async def test_fastapi_route_accepts_unresolvable_annotations(locks: LockClient)
     async def route(
         price: Annotated[Decimal, Depends(get_price)],
         order: int,
-        lease: Annotated[Lease, Locked("order:{order}", locks=locks)],
+        lease: Annotated[Lease, Locked("order:{order}")],
     ) -> str:
         return lease.name
 

@@ -355,6 +355,19 @@ async def test_waiting_instance_takes_over_a_run_that_has_lasted_longer_than_gra
     assert 40 <= service.delays_s[1] < 47
 
 
+async def test_run_that_fails_after_grace_is_not_repeated_by_the_waiting_instances(
+    service: CronService,
+) -> None:
+    async def fail_late(_: object) -> None:
+        await asyncio.sleep(10)
+        raise OSError("disk full")
+
+    service.body = fail_late
+    service.start_three(HOURLY, grace=3)
+    await service.run_until("03:02:00")
+    assert service.ticks == ["03:00"]
+
+
 async def test_outage_during_a_run_does_not_let_a_waiting_instance_start_it_late(
     service: CronService, server: Any
 ) -> None:

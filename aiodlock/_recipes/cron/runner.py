@@ -37,6 +37,7 @@ _DEFAULT_GRACE_S: Final = 300.0
 # next run therefore wakes up at this interval to check the time.
 _CLOCK_CHECK_INTERVAL_S: Final = 1.0
 _RECORD_RETRY_DELAY_S: Final = 1.0
+_FAILURE_NOTICE_S: Final = 3.0  # Waiting instances poll about once per second.
 # How long the server keeps the record of a completed run, counted from when the next run is due.
 # After an outage, a service uses the record to report the runs that it missed. The value must be at
 # least `MAX_CLOCK_SKEW_S`, or an instance whose clock is behind could repeat a completed run.
@@ -179,6 +180,10 @@ class CronRunner:
             # No instance can acquire the lock until the retry is due. End that cooldown no later
             # than the deadline for retrying, so that it cannot block the next scheduled run.
             retry_delay = min(retry_delay, self._find_start_deadline(tick) - time.time())
+            if retry_delay <= 0 and lease.is_held:
+                # It is too late to retry. Show the waiting instances a cooldown anyway, or each of
+                # them would take the failure for an interruption and repeat the run.
+                retry_delay = min(_FAILURE_NOTICE_S, self._next_tick - time.time())
             self._job.delay_next_run(lease, clock.now() + retry_delay)
         if outcome.status == "succeeded":
             self._handled_until = self._unrecorded_tick = tick

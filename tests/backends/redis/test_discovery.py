@@ -6,11 +6,12 @@ import random
 import re
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, aclosing
+from functools import partial
 
 import pytest
 from redis.asyncio import RedisCluster
 
-from aiodlock import LockClient, ServerUnreachable
+from aiodlock import LockClient, NotAllowedError, ServerUnreachable
 from aiodlock.testing import LockServer, lock_server
 from tests.support.cli_runner import CliRunner, get_lock_names
 from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
@@ -99,6 +100,18 @@ async def test_error_names_the_seed_nodes(server: LockServer) -> None:
     assert f"{HOST}:{server.port}: This instance has cluster support disabled" in str(error.value)
 
 
+@REQUIRES_CLUSTER_SUPPORT
+async def test_rejected_login_is_reported_although_a_seed_node_is_silent(
+    cluster: LocalCluster,
+) -> None:
+    async with lock_server() as silent:
+        silent.pause()
+        url = make_cluster_url(silent, cluster.nodes[0]).replace("://", "://nobody:wrong@")
+        async with LockClient.from_url(f"{url}?socket_connect_timeout=1") as locks:
+            with pytest.raises(NotAllowedError, match="rejected the login"):
+                await locks.lock("a").acquire()
+
+
 async def replace_node(old: LockServer, new: LockServer, nodes: list[LockServer]) -> None:
     """Make `new` a replica of `old`, fail over to it, and stop `old`."""
     old_id = await execute_command(old, "CLUSTER", "MYID")
@@ -144,12 +157,19 @@ async def test_holders_survive_the_replacement_of_every_cluster_node() -> None:
             await locks.lock(cluster.find_name_on_node(nodes[-1], owners, nth=nth)).acquire()
             for nth, locks in enumerate(clients)
         ]
+        # Like `aiodlock ls --watch`, this client sends no requests that could be redirected.
+        watcher = await enter(LockClient.from_url(f"redis+cluster://{HOST}:{service.port}"))
+        list_names = partial(
+            watcher._get_or_create_runtime().backend.list_names, "*", limit=9, timeout=30
+        )
+        before = await list_names()
         for old in cluster.nodes:
             new = await enter(lock_server("--cluster-enabled", "yes", *NODE_OPTIONS))
             await replace_node(old, new, nodes)
             service.server_port = new.port
             for lease in leases:
                 await extend_with_retry(lease)
+        assert (await list_names()).names == before.names != []
         for locks, lease in zip(clients, leases, strict=True):
             assert await lease.release() is True
             async with locks.lock(lease.name, wait_timeout=HANG_TIMEOUT_S) as next_lease:

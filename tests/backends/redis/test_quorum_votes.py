@@ -37,6 +37,7 @@ async def test_split_vote_is_not_reported_as_a_busy_lock(
         with pytest.raises(QuorumError, match=r"held by one:c.*held by two:c") as caught:
             await locks.lock("n").try_acquire(wait_timeout=wait_timeout)
         assert caught.value.outcome == "undecided"
+        assert "unavailable" not in str(caught.value)
 
 
 async def test_vote_waits_for_the_node_that_gives_the_holder_a_majority(nodes: QuorumNodes) -> None:

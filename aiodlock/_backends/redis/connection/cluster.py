@@ -89,6 +89,8 @@ class SlotMap:
                     await cluster.initialize()
                 sender, ranges = await connect_to_any(nodes, self._query, spread_s)
         except TimeoutError:
+            if isinstance(self._last_error, AUTH_ERRORS):
+                raise self._last_error from None
             raise self.make_timeout_error() from self._last_error
         except ExceptionGroup as group:
             for error in group.exceptions:
@@ -204,10 +206,10 @@ class ClusterRouter:
         return self._slots.get_source(self._get_node_or_raise(key))
 
     async def list_primaries(self, timeout: float) -> dict[str, ConnectionSource]:
-        if self._needs_refresh:
-            error = await self._refresh_slots(timeout)
-            if error is not None and not self._slots.nodes:
-                raise error
+        # A scan gets no redirects, so it would not notice a failover or a new primary by itself.
+        error = await self._refresh_slots(timeout)
+        if error is not None and not self._slots.nodes:
+            raise error
         return {node: self._slots.get_source(node) for node in self._slots.list_primaries()}
 
     async def get_redirect_source(self, error: AskError) -> ConnectionSource:
