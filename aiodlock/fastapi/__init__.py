@@ -52,7 +52,7 @@ _NOT_INSTALLED_MESSAGE: Final = "Call aiodlock.fastapi.install(app, locks) for t
 
 if "scope" not in inspect.signature(Depends).parameters:
     raise ImportError(
-        "aiodlock.fastapi requires FastAPI 0.121 or newer, "
+        "aiodlock.fastapi requires FastAPI 0.121.1 or newer, "
         f"but version {fastapi.__version__} is installed. Upgrade FastAPI."
     )
 

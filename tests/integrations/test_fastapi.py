@@ -592,7 +592,7 @@ def test_import_fails_on_fastapi_without_dependency_scopes(monkeypatch: pytest.M
     monkeypatch.setattr(fastapi, "Depends", depends)
     monkeypatch.setattr(fastapi, "__version__", "0.120.4")
     monkeypatch.delitem(sys.modules, "aiodlock.fastapi")
-    with pytest.raises(ImportError, match=r"FastAPI 0\.121 or newer.*0\.120\.4"):
+    with pytest.raises(ImportError, match=r"FastAPI 0\.121\.1 or newer.*0\.120\.4"):
         importlib.import_module("aiodlock.fastapi")
 
 

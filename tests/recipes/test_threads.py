@@ -169,7 +169,9 @@ async def test_client_reconnects_while_every_thread_is_busy(
     await redis.ping()
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
     url = f"redis://localhost:{server.port}"
-    locks = LockClient.from_url(url, password=lambda: "any", request_timeout=HANG_TIMEOUT_S / 2)
+    locks = LockClient.from_url(
+        url, password=lambda: ("default", "any"), request_timeout=HANG_TIMEOUT_S / 2
+    )
     async with locks, locks.lock("n") as lease:
         calls = asyncio.gather(*(work.run() for _ in range(MAX_THREADS + 1)))
         await wait_until(work.started.is_set)

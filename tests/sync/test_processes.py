@@ -193,7 +193,7 @@ def test_password_function_leaks_no_file_descriptors_under_gevent(server: LockSe
 import psutil, socket
 def get_password():
     socket.create_connection(("localhost", {server.port})).close()
-    return "any"
+    return "default", "any"
 locks = LockClient.from_url(os.environ["LOCK_URL"], password=get_password, request_timeout=30)
 counts = []
 for _ in range(12):
