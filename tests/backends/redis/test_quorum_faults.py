@@ -486,6 +486,23 @@ async def test_waiter_is_not_blocked_by_its_own_attempts_after_a_majority_was_pa
         await (await waiting).release()
 
 
+@pytest.mark.virtual
+async def test_closing_releases_the_attempts_that_a_paused_majority_granted(
+    nodes: QuorumNodes, locks: LockClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The nodes' own retries stop at closing, so they are turned off to make that certain."""
+    for node in get_quorum_backend(locks)._nodes:
+        monkeypatch.setattr(node, "retry_release", lambda *_: None)
+    for server in nodes.servers[:3]:
+        server.pause()
+    with pytest.raises(QuorumError):
+        await locks.lock("n").acquire(wait_timeout=10)
+    for server in nodes.servers[:3]:
+        server.resume()
+    await locks.aclose()
+    assert [await admin.exists(KEY) for admin in nodes.admins] == [0] * 5
+
+
 async def test_acquire_abandoned_before_connecting_is_never_sent(nodes: QuorumNodes) -> None:
     """Every grant leaves a fencing counter, so an empty node proves that nothing was sent."""
     nodes.proxies[4].black_hole()
