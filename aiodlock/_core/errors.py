@@ -63,7 +63,7 @@ class LockError(Exception):
     """Base class of the errors from lock operations.
 
     A task queue that stores an error as JSON recreates it from the message alone, as in
-    `LockTimeout("busy")`. Every subclass supports this, but the new error's attributes have
+    `LockTimeoutError("busy")`. Every subclass supports this, but the new error's attributes have
     placeholder values, such as None, 0 or an empty string. Pickling preserves the attributes.
 
     Attributes:
@@ -75,7 +75,7 @@ class LockError(Exception):
         self.name = name
 
 
-class LockTimeout(LockError, TimeoutError):
+class LockTimeoutError(LockError, TimeoutError):
     """The lock could not be acquired within `wait_timeout`.
 
     The attributes describe the lock as of the server's last response.
@@ -104,14 +104,14 @@ class LockTimeout(LockError, TimeoutError):
         self.waiters = waiters
 
 
-class ServerUnreachable(LockError, ConnectionError):
+class ServerUnreachableError(LockError, ConnectionError):
     """The server was unreachable, could not handle the request, or was in a grace period.
 
     If a request failed, `__cause__` is the last error.
     """
 
 
-class QuorumError(ServerUnreachable):
+class QuorumError(ServerUnreachableError):
     """The Redlock nodes did not reach a majority decision.
 
     Attributes:
@@ -133,7 +133,7 @@ class QuorumError(ServerUnreachable):
         self.nodes = dict(nodes or {})
 
 
-class NotAllowedError(LockError):
+class PermissionDeniedError(LockError):
     """The server denied a permission that aiodlock needs. The message says which one."""
 
 
@@ -156,9 +156,9 @@ class UnsupportedFeatureError(ValueError, RuntimeError):
 class TransientError(Exception):
     """A request failed, but a retry may succeed. `__cause__` is the underlying error, if any."""
 
-    def to_public_error(self, message: str, *, name: str) -> ServerUnreachable:
+    def to_public_error(self, message: str, *, name: str) -> ServerUnreachableError:
         """Return the public exception to raise after the last retry has failed."""
-        error = ServerUnreachable(f"{message}: {self}", name=name)
+        error = ServerUnreachableError(f"{message}: {self}", name=name)
         error.__cause__ = self.original_error
         return error
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final, Literal, cast
 
 from . import clock, tokens
-from .errors import CachedResultFound, LockTimeout, LostReason, ServerUnreachable
+from .errors import CachedResultFound, LockTimeoutError, LostReason, ServerUnreachableError
 from .tasks import get_running_loop_or_none
 from .tokens import Access
 from .validation import describe_value
@@ -316,9 +316,9 @@ class AcquisitionTracker:
 
 
 def _classify_outcome(error: BaseException, *, is_closing: bool) -> Outcome:
-    if isinstance(error, LockTimeout):
+    if isinstance(error, LockTimeoutError):
         return "timeout"
-    if isinstance(error, ServerUnreachable):
+    if isinstance(error, ServerUnreachableError):
         return "unreachable"
     if isinstance(error, asyncio.CancelledError | GeneratorExit):
         return "cancelled"

@@ -115,7 +115,7 @@ class LockOptions(CommonLockOptions, total=False):
     """The options of `LockClient.lock`."""
 
     reentrant: bool
-    hold_at_least: float | timedelta | None
+    min_hold: float | timedelta | None
 
 
 class ResolvedOptions(NamedTuple):
@@ -128,7 +128,7 @@ class ResolvedOptions(NamedTuple):
     on_lost: Literal["cancel", "raise"]
     max_hold: float | None
     request_timeout: float
-    hold_at_least: float | None = None
+    min_hold: float | None = None
     # The default of `try_acquire`: the lock's own `wait_timeout`, but never the client's.
     try_wait_timeout: float | None = 0.0
     # True for the locks of `LockClient.run` and `LockClient.partition`. It is normal to wait a long

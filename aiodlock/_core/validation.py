@@ -182,15 +182,13 @@ def validate_reentrant(reentrant: object) -> bool:
     return reentrant
 
 
-def validate_hold_at_least(hold_at_least: object, max_hold: float | None) -> float | None:
-    """Convert `hold_at_least` to seconds. Raise ValueError if it exceeds `max_hold`."""
-    if hold_at_least is None:
+def validate_min_hold(min_hold: object, max_hold: float | None) -> float | None:
+    """Convert `min_hold` to seconds. Raise ValueError if it exceeds `max_hold`."""
+    if min_hold is None:
         return None
     maximum = clock.MAX_TTL_S if max_hold is None else max_hold
-    parameter = (
-        "hold_at_least" if max_hold is None else "hold_at_least (which cannot exceed 'max_hold')"
-    )
-    return validate_seconds(parameter, hold_at_least, minimum=0.001, maximum=maximum)
+    parameter = "min_hold" if max_hold is None else "min_hold (which cannot exceed 'max_hold')"
+    return validate_seconds(parameter, min_hold, minimum=0.001, maximum=maximum)
 
 
 def validate_fencing_token(fencing_token: object) -> None:

@@ -52,8 +52,8 @@ class Election:
         returns. The method only reads from the server, so it is safe to cancel.
 
         Raises:
-            ServerUnreachable: The server did not respond within `request_timeout`.
-            NotAllowedError: The server denied a required command.
+            ServerUnreachableError: The server did not respond within `request_timeout`.
+            PermissionDeniedError: The server denied a required command.
             WrongLockTypeError: The key holds other data or a different type of lock.
         """
         info = await self._lock.inspect()

@@ -21,7 +21,7 @@ from typing import Final
 
 from .._core import clock, tokens
 from .._core.backend import Refused
-from .._core.errors import LeaseLostError, NotAllowedError
+from .._core.errors import LeaseLostError, PermissionDeniedError
 from .._core.lease import Lease, get_controller
 from .._core.lock import Lock
 from .._core.options import Backoff, ResolvedOptions
@@ -103,7 +103,7 @@ class Job:
                 self._pending_cooldown_until = -math.inf
         except LeaseLostError as lost_error:
             log_lease_lost(lost_error, has_succeeded=self.has_succeeded)
-        except NotAllowedError as error:
+        except PermissionDeniedError as error:
             if not self._has_connected:
                 raise
             await self._access_denied_backoff.wait(error)
@@ -168,7 +168,7 @@ class Job:
             self.should_warn_about_long_cooldown = False
             _log.warning(
                 "Job %r is delayed for %.0f s, because its lock is in cooldown. A previous run "
-                "used the 'every' or 'hold_at_least' option, which keeps the lock unavailable "
+                "used the 'every' or 'min_hold' option, which keeps the lock unavailable "
                 "after it is released. To start the job now, end the cooldown with "
                 "`aiodlock break`.",
                 self.lock.name,

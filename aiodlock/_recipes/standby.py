@@ -16,7 +16,7 @@ from typing import Final
 
 from .._core import clock, tokens
 from .._core.backend import Refused
-from .._core.errors import LockError, NotAllowedError
+from .._core.errors import LockError, PermissionDeniedError
 from .._core.lock import Lock, get_inspector
 from .._core.options import Backoff
 from .._core.policy import LockPolicy
@@ -51,7 +51,7 @@ class AccessDeniedBackoff:
         self._denials = 0
         self._log_after = -math.inf
 
-    async def wait(self, error: NotAllowedError) -> None:
+    async def wait(self, error: PermissionDeniedError) -> None:
         """Sleep before the next attempt, with exponential backoff.
 
         If no error has been logged in the last minute, first log `error` and reset the backoff to

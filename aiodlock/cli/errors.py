@@ -15,7 +15,7 @@ class ExitCode(enum.IntEnum):
     OS_ERROR = 71
     LOST = 74
     CONFLICT = 75
-    NOT_ALLOWED = 77
+    PERMISSION_DENIED = 77
     NOT_EXECUTABLE = 126
     NOT_FOUND = 127
 

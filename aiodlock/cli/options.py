@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, Final
 from aiodlock import (
     LockClient,
     LockError,
-    NotAllowedError,
+    PermissionDeniedError,
     QuorumError,
-    ServerUnreachable,
+    ServerUnreachableError,
     WrongLockTypeError,
 )
 from aiodlock._backends import get_server_address, is_redis_url
@@ -220,10 +220,10 @@ def to_command_error(error: LockError, urls: Sequence[str]) -> CommandError:
     # The message of a `QuorumError` already contains the node addresses, so do not repeat them.
     addresses = ", ".join(map(get_server_address, urls))
     location = "" if isinstance(error, QuorumError) else f"{addresses}: "
-    if isinstance(error, ServerUnreachable):
+    if isinstance(error, ServerUnreachableError):
         return CommandError(f"{location}{error}; {_DOCTOR_HINT}", ExitCode.UNREACHABLE)
-    if isinstance(error, NotAllowedError):
-        return CommandError(f"{location}{error}; {_DOCTOR_HINT}", ExitCode.NOT_ALLOWED)
+    if isinstance(error, PermissionDeniedError):
+        return CommandError(f"{location}{error}; {_DOCTOR_HINT}", ExitCode.PERMISSION_DENIED)
     return CommandError(str(error), ExitCode.SOFTWARE)
 
 

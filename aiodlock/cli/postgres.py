@@ -8,7 +8,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeVar
 
-from aiodlock import NotAllowedError
+from aiodlock import PermissionDeniedError
 from aiodlock._backends import get_server_address
 from aiodlock._backends.postgres import LOCK_TABLES, build_other_roles_sql, build_setup_sql
 from aiodlock._core.errors import TransientError
@@ -102,7 +102,9 @@ def _run_with_connection(url: str, work: Callable[[Any], Awaitable[_T]]) -> _T:
 
     try:
         return asyncio.run(run())
-    except NotAllowedError as error:
-        raise CommandError(f"{get_server_address(url)}: {error}", ExitCode.NOT_ALLOWED) from None
+    except PermissionDeniedError as error:
+        raise CommandError(
+            f"{get_server_address(url)}: {error}", ExitCode.PERMISSION_DENIED
+        ) from None
     except TransientError as error:
         raise CommandError(f"{get_server_address(url)}: {error}", ExitCode.UNREACHABLE) from None

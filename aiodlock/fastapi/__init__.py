@@ -31,9 +31,9 @@ from .._core.clock import MIN_TTL_S
 from .._core.errors import (
     LeaseLostError,
     LockError,
-    LockTimeout,
-    NotAllowedError,
-    ServerUnreachable,
+    LockTimeoutError,
+    PermissionDeniedError,
+    ServerUnreachableError,
 )
 from .._core.lease import InnerBlock, Lease, get_controller
 from .._core.lock import Lock
@@ -74,16 +74,16 @@ def install(
 
     | Error | Status |
     |---|---|
-    | `LockTimeout` | `timeout_status`, with `Retry-After` |
-    | `LockTimeout` for a lock that was never requested | 503, with `Retry-After` |
-    | `ServerUnreachable` | 503, with `Retry-After` |
+    | `LockTimeoutError` | `timeout_status`, with `Retry-After` |
+    | `LockTimeoutError` for a lock that was never requested | 503, with `Retry-After` |
+    | `ServerUnreachableError` | 503, with `Retry-After` |
     | `LeaseLostError`, `fencing.StaleFenceError` | 409 |
     | Any other `LockError` | 500 |
 
     Args:
         app: The application. It must not have started yet.
         locks: The client to use. It does not have to be connected yet.
-        timeout_status: The HTTP status for `LockTimeout`, from 400 to 599.
+        timeout_status: The HTTP status for `LockTimeoutError`, from 400 to 599.
         retry_after: The value of the `Retry-After` header in whole seconds, at least 0. A
             `timedelta` is rounded up to whole seconds.
 
@@ -174,8 +174,8 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
     handler returns, to confirm the lease. If one HTTP request uses several `Locked` dependencies
     with equal arguments, they share one lease.
 
-    During a request, the dependency can raise `LockTimeout`, `ServerUnreachable`, `LeaseLostError`,
-    `NotAllowedError` or `WrongLockTypeError`. The handlers that `install` adds turn these errors
+    During a request, the dependency can raise `LockTimeoutError`, `ServerUnreachableError`, `LeaseLostError`,
+    `PermissionDeniedError` or `WrongLockTypeError`. The handlers that `install` adds turn these errors
     into HTTP responses. The dependency raises `RuntimeError` if `install` was not called or the
     `LockClient` is closed.
 
@@ -286,7 +286,7 @@ class _TimeoutHandler(_LockErrorHandler):
 
     async def __call__(self, connection: HTTPConnection, error: Exception) -> JSONResponse | None:
         # An error that the application created from a message alone has no name.
-        if isinstance(error, LockTimeout) and error.name and error.holder is None:
+        if isinstance(error, LockTimeoutError) and error.name and error.holder is None:
             detail = "The lock could not be requested in time. Try again later."
             return await _LockErrorHandler(503, detail, self.headers)(connection, error)
         return await super().__call__(connection, error)
@@ -304,10 +304,10 @@ def _make_error_handlers(
 ) -> dict[type[LockError], _LockErrorHandler]:
     retry_headers = {"Retry-After": str(retry_after)}
     return {
-        LockTimeout: _TimeoutHandler(
+        LockTimeoutError: _TimeoutHandler(
             timeout_status, "The resource is locked. Try again later.", retry_headers
         ),
-        ServerUnreachable: _LockErrorHandler(
+        ServerUnreachableError: _LockErrorHandler(
             503, "The lock server is unavailable. Try again later.", retry_headers
         ),
         LeaseLostError: _LockErrorHandler(409, "The lock was lost while processing the request."),
@@ -390,7 +390,7 @@ def _hold_for_request(get_lock: Callable[..., Any], *, cancel_on_loss: bool) -> 
                 # The shortest extension finds a loss that the watchdog has not seen yet. If the
                 # server does not answer, the lease is still valid until its deadline.
                 if _lease.is_held:
-                    with contextlib.suppress(ServerUnreachable, NotAllowedError):
+                    with contextlib.suppress(ServerUnreachableError, PermissionDeniedError):
                         await _lease.extend(MIN_TTL_S)
         finally:
             request_leases.set((*request_leases.get(), get_controller(_lease)))

@@ -2,7 +2,7 @@
 
 These classes run the async client on one background thread per process. Blocking and async code
 therefore share the same locks, queues and fencing tokens. Import exceptions and other types, such
-as `LockTimeout` and `Backoff`, from `aiodlock`.
+as `LockTimeoutError` and `Backoff`, from `aiodlock`.
 """
 
 from ._client import ClientOptions, LockClient, LockOptions, UrlOptions

@@ -68,7 +68,7 @@ class LockOptions(BaseLockOptions, total=False):
     """The options of `LockClient.lock`. Unlike in the async client, there is no `on_lost`."""
 
     reentrant: bool
-    hold_at_least: float | timedelta | None
+    min_hold: float | timedelta | None
 
 
 class AdoptOptions(TypedDict, total=False):
@@ -77,7 +77,7 @@ class AdoptOptions(TypedDict, total=False):
     ttl: float | timedelta | None
     auto_extend: bool
     max_hold: float | timedelta | None
-    hold_at_least: float | timedelta | None
+    min_hold: float | timedelta | None
 
 
 class LockClient:
@@ -156,12 +156,12 @@ class LockClient:
             name: A non-empty string of at most 512 UTF-8 bytes. All blocking and async clients that
                 use the same name compete for the same lock.
             options: `ttl`, `wait_timeout`, `auto_extend`, `retry`, `max_hold`, `reentrant` and
-                `hold_at_least`, as in `aiodlock.LockClient.lock`. A reentrant lock belongs to the
+                `min_hold`, as in `aiodlock.LockClient.lock`. A reentrant lock belongs to the
                 thread that acquired it, or under gevent to the greenlet.
 
         Raises:
             TypeError, ValueError: An argument is invalid.
-            UnsupportedFeatureError: `hold_at_least` is given and the backend is ZooKeeper.
+            UnsupportedFeatureError: `min_hold` is given and the backend is ZooKeeper.
         """
         name = warn_if_template(name)
         return Lock(self._async_client.lock(name, **_forward_to_lock(options)), self._lease_factory)
@@ -171,7 +171,7 @@ class LockClient:
 
         Args:
             name: The name of the read-write lock. Do not use it for another type of lock.
-            options: The options of `lock`, except `reentrant` and `hold_at_least`.
+            options: The options of `lock`, except `reentrant` and `min_hold`.
 
         Raises:
             TypeError, ValueError: An argument is invalid.
@@ -187,7 +187,7 @@ class LockClient:
 
         Args:
             name: The name of the read-write lock. Do not use it for another type of lock.
-            options: The options of `lock`, except `reentrant` and `hold_at_least`.
+            options: The options of `lock`, except `reentrant` and `min_hold`.
 
         Raises:
             TypeError, ValueError: An argument is invalid.
@@ -204,7 +204,7 @@ class LockClient:
         Args:
             name: The name of the semaphore. Do not use it for another type of lock.
             permits: The maximum number of holders, from 1 to 1,000,000,000.
-            options: The options of `lock`, except `reentrant` and `hold_at_least`.
+            options: The options of `lock`, except `reentrant` and `min_hold`.
 
         Raises:
             TypeError, ValueError: An argument is invalid.
@@ -225,7 +225,7 @@ class LockClient:
 
         Args:
             names: One or more lock names. Duplicates are ignored.
-            options: The options of `lock`, except `reentrant` and `hold_at_least`. `wait_timeout`
+            options: The options of `lock`, except `reentrant` and `min_hold`. `wait_timeout`
                 limits the total wait.
 
         Raises:
@@ -244,11 +244,11 @@ class LockClient:
         Args:
             ticket: The value that `Lease.hand_over` returned. It can come from a blocking or async
                 client, which must use the same server and prefix as this client.
-            options: `ttl`, `auto_extend`, `max_hold` and `hold_at_least`, as in `lock`.
+            options: `ttl`, `auto_extend`, `max_hold` and `min_hold`, as in `lock`.
 
         Raises:
             LeaseLostError: The ticket has expired or was already adopted.
-            ServerUnreachable, NotAllowedError, RuntimeError: See `Lock.acquire`.
+            ServerUnreachableError, PermissionDeniedError, RuntimeError: See `Lock.acquire`.
             TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: The backend is Redlock, etcd or ZooKeeper.
         """

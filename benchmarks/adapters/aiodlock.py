@@ -8,7 +8,7 @@ from typing import Any
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.cluster import ClusterNode
 
-from aiodlock import Lease, LockClient, ServerUnreachable
+from aiodlock import Lease, LockClient, ServerUnreachableError
 
 # Import the module, because `aiodlock_reference` may run an older commit that lacks some functions.
 from aiodlock._backends.redis import keys
@@ -55,7 +55,7 @@ class FailoverGraceAdapter(AiodlockAdapter):
         self._cluster = None
         self._locks = LockClient.from_url(config.url, failover_grace=config.ttl_s)
         # The first request starts a grace period. End it early by making its marker key look older.
-        with contextlib.suppress(ServerUnreachable):
+        with contextlib.suppress(ServerUnreachableError):
             await self._locks.lock("start the grace period").try_acquire()
         async with Redis.from_url(config.url) as redis:
             key = keys.build_marker_key(PREFIX)

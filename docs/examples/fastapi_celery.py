@@ -28,7 +28,7 @@ from celery import Celery
 from fastapi import FastAPI
 
 import aiodlock.sync
-from aiodlock import Lease, LockTimeout
+from aiodlock import Lease, LockTimeoutError
 from aiodlock.fastapi import Locked, install
 from aiodlock.testing import lock_server
 
@@ -41,7 +41,7 @@ celery.conf.worker_redirect_stdouts = False
 worker_locks = aiodlock.sync.LockClient.from_url(URL)
 
 
-@celery.task(name="charge", autoretry_for=(LockTimeout,), retry_backoff=True)
+@celery.task(name="charge", autoretry_for=(LockTimeoutError,), retry_backoff=True)
 def charge(invoice_id: int) -> None:
     with worker_locks.lock(f"invoice:{invoice_id}", wait_timeout=5) as lease:
         print(f"The worker is charging invoice {invoice_id} with token {lease.fencing_token}")

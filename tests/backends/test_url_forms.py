@@ -18,7 +18,7 @@ import starlette.datastructures
 import trustme
 import yarl
 
-from aiodlock import LockClient, NotAllowedError, ServerUnreachable
+from aiodlock import LockClient, PermissionDeniedError, ServerUnreachableError
 from aiodlock.cli.errors import ExitCode
 from aiodlock.testing import lock_server, postgres_server
 from tests.backends.postgres.harness import PgBouncer
@@ -275,7 +275,7 @@ async def test_zookeeper_trusts_the_authority_in_the_url(places: dict[str, Any])
     async with start_tls_proxy(places["zk_port"], is_resp=False) as proxy:
         url = f"zookeepers://{HOST}:{proxy.port}?cacert="
         await acquire_once(f"{url}{proxy.ca_file}")
-        with pytest.raises(ServerUnreachable, match="certificate verify failed"):
+        with pytest.raises(ServerUnreachableError, match="certificate verify failed"):
             await acquire_once(f"{url}{proxy.wrong_ca_file}", request_timeout=1)
 
 
@@ -315,7 +315,7 @@ async def test_tls_works_from_python_and_from_every_command(
     ],
 )
 async def test_untrusted_certificate_is_rejected(places: dict[str, Any], template: str) -> None:
-    with pytest.raises(ServerUnreachable, match="certificate verify failed"):
+    with pytest.raises(ServerUnreachableError, match="certificate verify failed"):
         await acquire_once(template.format(root=places["wrong_ca"], **places), request_timeout=1)
 
 
@@ -328,7 +328,7 @@ async def test_certificate_for_another_host_is_rejected(
     places: dict[str, Any], template: str
 ) -> None:
     url = template.format(**places).replace(HOST, "localhost")
-    with pytest.raises(ServerUnreachable, match="mismatch"):
+    with pytest.raises(ServerUnreachableError, match="mismatch"):
         await acquire_once(url, request_timeout=1)
 
 
@@ -343,18 +343,30 @@ async def test_replacing_channel_binding_is_logged_once(
 @pytest.mark.parametrize(
     ("template", "error", "advice"),
     [
-        ("redis://:other-s3cret@{sentinel}", NotAllowedError, "redis+sentinel://"),
-        ("redis://:other-s3cret@{sentinel}/1", NotAllowedError, "redis+sentinel://"),
-        ("redis+sentinel://:s3cret@{sentinel}/locks", ServerUnreachable, "'sentinel_password'"),
-        ("postgresql://postgres@{pg}/?options=-c%20colour=red", NotAllowedError, "from the URL"),
-        ("postgresql://{pg_tls}/postgres?ssl=require&jit=off", NotAllowedError, "from the URL"),
-        ("rediss://:s3cret@{redis}", ServerUnreachable, "TLS"),
-        ("redis://:s3cret@{tls}", ServerUnreachable, "TLS"),
-        ("rediss+cluster://{cluster}", ServerUnreachable, "TLS"),
-        ("rediss+sentinel://{sentinel}/locks", ServerUnreachable, "TLS"),
-        ("postgresql://postgres@{pg}/?sslmode=require", ServerUnreachable, "SSL"),
-        ("etcds://{etcd}", ServerUnreachable, "TLS"),
-        ("zookeepers://{zk}", ServerUnreachable, "TLS"),
+        ("redis://:other-s3cret@{sentinel}", PermissionDeniedError, "redis+sentinel://"),
+        ("redis://:other-s3cret@{sentinel}/1", PermissionDeniedError, "redis+sentinel://"),
+        (
+            "redis+sentinel://:s3cret@{sentinel}/locks",
+            ServerUnreachableError,
+            "'sentinel_password'",
+        ),
+        (
+            "postgresql://postgres@{pg}/?options=-c%20colour=red",
+            PermissionDeniedError,
+            "from the URL",
+        ),
+        (
+            "postgresql://{pg_tls}/postgres?ssl=require&jit=off",
+            PermissionDeniedError,
+            "from the URL",
+        ),
+        ("rediss://:s3cret@{redis}", ServerUnreachableError, "TLS"),
+        ("redis://:s3cret@{tls}", ServerUnreachableError, "TLS"),
+        ("rediss+cluster://{cluster}", ServerUnreachableError, "TLS"),
+        ("rediss+sentinel://{sentinel}/locks", ServerUnreachableError, "TLS"),
+        ("postgresql://postgres@{pg}/?sslmode=require", ServerUnreachableError, "SSL"),
+        ("etcds://{etcd}", ServerUnreachableError, "TLS"),
+        ("zookeepers://{zk}", ServerUnreachableError, "TLS"),
     ],
 )
 async def test_url_that_does_not_match_the_server_gets_advice(

@@ -23,8 +23,8 @@ from aiodlock import (
     LeaseLostError,
     Lock,
     LockClient,
-    LockTimeout,
-    ServerUnreachable,
+    LockTimeoutError,
+    ServerUnreachableError,
 )
 from tests.chaos import journal
 from tests.chaos.config import WorkerConfig
@@ -89,9 +89,9 @@ class NotAcquiredError(Exception):
 
 EXPECTED_ERRORS = (
     LeaseLostError,
-    LockTimeout,
+    LockTimeoutError,
     NotAcquiredError,
-    ServerUnreachable,
+    ServerUnreachableError,
     TimeoutError,
     StaleTokenError,
 )

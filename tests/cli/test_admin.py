@@ -292,7 +292,7 @@ async def test_show_distinguishes_free_lock_from_cooldown(
     never = (await cli("show", find_name_in_same_slot("a"), "--json")).json
     assert (never["held"], never["kind"], never["last_fencing_token"]) == (False, "free", None)
     assert str(lease.fencing_token) not in str(never)
-    async with locks.lock("tick", hold_at_least=30) as lease:
+    async with locks.lock("tick", min_hold=30) as lease:
         pass
     assert "released" in (await cli("show", "tick")).out
     found = (await cli("show", "tick", "--json")).json

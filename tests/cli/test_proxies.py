@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from aiodlock import LockClient, NotAllowedError, ServerUnreachable
+from aiodlock import LockClient, PermissionDeniedError, ServerUnreachableError
 from aiodlock.testing import LockServer
 from tests.cli.test_doctor_servers import healthy_server, run_doctor
 from tests.support.cli_runner import CliRunner
@@ -64,7 +64,7 @@ async def test_proxy_that_closes_the_connection_is_listed_as_a_cause(
             server.kill()
         url = build_url(proxy, password, query)
         async with LockClient.from_url(url, request_timeout=HANG_TIMEOUT_S) as locks:
-            with pytest.raises(ServerUnreachable, match="any proxy"):
+            with pytest.raises(ServerUnreachableError, match="any proxy"):
                 await locks.lock("report").try_acquire()
         result = await run_doctor(url)
     assert (result.code, result.kinds) == (69, {"unreachable"})
@@ -79,7 +79,7 @@ async def test_wrong_password_is_reported_through_a_proxy(proxy_class: type[Redi
     ):
         url = build_url(proxy, "wrong", "?protocol=2")
         async with LockClient.from_url(url, request_timeout=HANG_TIMEOUT_S) as locks:
-            with pytest.raises(NotAllowedError, match="rejected the login"):
+            with pytest.raises(PermissionDeniedError, match="rejected the login"):
                 await locks.lock("report").try_acquire()
         result = await run_doctor(url)
     assert (result.code, result.kinds) == (2, {"login"})

@@ -180,7 +180,7 @@ async def test_run_without_dashes_takes_the_rest_as_the_command(server: LockServ
             ["--ttl", "30", "--max-hold", "1", "n", "--", "true"],
             "max_hold must be at least 30 s (the value of 'ttl')",
         ),
-        (["--hold-at-least", "0", "n", "--", "true"], "hold_at_least"),
+        (["--min-hold", "0", "n", "--", "true"], "min_hold"),
         (["--prefix", "{", "n", "--", "true"], "prefix"),
         (["", "--", "true"], "non-empty"),
         (["-q", "-v", "n", "--", "true"], "not allowed with"),
@@ -189,12 +189,12 @@ async def test_run_without_dashes_takes_the_rest_as_the_command(server: LockServ
         (["--permits", "0", "n", "--", "true"], "permits"),
         (["--permits", "some", "n", "--", "true"], "invalid int"),
         *(
-            ([*kind, "--hold-at-least", "9", "n", "--", "true"], "with --permits, --reader or --w")
+            ([*kind, "--min-hold", "9", "n", "--", "true"], "with --permits, --reader or --w")
             for kind in (["--permits", "2"], ["--reader"], ["--writer"])
         ),
         *(
             (["--every", "9", *other, "n", "--", "true"], "--every cannot be combined")
-            for other in (["-n"], ["--hold-at-least", "9"], ["--reader"], ["--permits", "2"])
+            for other in (["-n"], ["--min-hold", "9"], ["--reader"], ["--permits", "2"])
         ),
         (["--cron", "0 3 * * *", "-n", "n", "--", "true"], "--cron cannot be combined"),
         (["--cron", "@daily", "n", "--", "true"], "such as '0 3 * * *'"),
@@ -292,12 +292,12 @@ async def test_lock_timeout_in_child_identifies_parent_run_as_holder(server: Loc
     """The child tries to acquire the same lock through the Python API."""
     program = """
 import asyncio, os
-from aiodlock import LockClient, LockTimeout
+from aiodlock import LockClient, LockTimeoutError
 async def main():
     async with LockClient.from_url(os.environ["AIODLOCK_URL"]) as locks:
         try:
             await locks.lock("n").acquire(wait_timeout=0)
-        except LockTimeout as error:
+        except LockTimeoutError as error:
             print(error)
 asyncio.run(main())
 """
@@ -734,10 +734,10 @@ def test_server_address_has_no_password(url: str, expected: str) -> None:
 # Lock options
 
 
-async def test_run_with_hold_at_least_does_not_wait(
+async def test_run_with_min_hold_does_not_wait(
     server: LockServer, locks: LockClient, redis: Redis
 ) -> None:
-    assert (await run_cli(server.url, "--hold-at-least", "60", "n", "--", "true"))[0] == 0
+    assert (await run_cli(server.url, "--min-hold", "60", "n", "--", "true"))[0] == 0
     assert 30_000 < await redis.pttl(KEY) <= 60_000
     assert await locks.lock("n").try_acquire() is None
 

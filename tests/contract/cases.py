@@ -36,7 +36,7 @@ from aiodlock import (
     Lock,
     LockClient,
     LockInfo,
-    LockTimeout,
+    LockTimeoutError,
     LostReason,
 )
 from tests.contract.harness import BackendHarness
@@ -317,7 +317,7 @@ async def cancelled_and_timed_out_waiters_are_skipped(harness: BackendHarness) -
             await wait_until(functools.partial(has_waiters, client, position + 1))
     tasks[1].cancel()
     results = await asyncio.gather(tasks[1], tasks[3], return_exceptions=True)
-    assert [type(end) for end in results] == [asyncio.CancelledError, LockTimeout]
+    assert [type(end) for end in results] == [asyncio.CancelledError, LockTimeoutError]
     await finish_cleanup(client)
     assert await has_waiters(client, 2)
     await holder.release()
@@ -397,11 +397,11 @@ async def acquire_cancelled_at_any_step_leaves_no_state(harness: BackendHarness)
 
 @timed_case
 async def acquire_times_out_and_reports_holder(harness: BackendHarness) -> None:
-    """`LockTimeout` is raised after `wait_timeout`, and the waiter is removed from the queue."""
+    """`LockTimeoutError` is raised after `wait_timeout`, and the waiter is removed from the queue."""
     client, other_client = await new_client_pair(harness)
     async with client.lock("a", ttl=30).acquire(wait_timeout=5) as lease:
         started_at = time.monotonic()
-        with pytest.raises(LockTimeout) as error:
+        with pytest.raises(LockTimeoutError) as error:
             await other_client.lock("a").acquire(wait_timeout=2)
         assert_elapsed(started_at, 2)
         assert error.value.holder == lease.holder
@@ -885,7 +885,7 @@ async def task_can_reenter_reentrant_lock(harness: BackendHarness) -> None:
             assert inner is lease
         assert await harness.get_value("a") == expected_value(lease)
         assert await other_client.lock("a").try_acquire() is None
-        with pytest.raises(LockTimeout):
+        with pytest.raises(LockTimeoutError):
             await asyncio.create_task(acquire_with_timeout(lock, short_timeout()))
     async with other_client.lock("a").acquire(wait_timeout=0):
         pass
@@ -902,7 +902,7 @@ async def multi_lock_acquires_all_or_none(harness: BackendHarness) -> None:
     """Names may be given in any order, and a failed attempt releases the locks that it acquired."""
     client, other_client = await new_client_pair(harness)
     async with other_client.lock("b").acquire(wait_timeout=5):
-        with pytest.raises(LockTimeout):
+        with pytest.raises(LockTimeoutError):
             async with client.all("c", "b", "a", wait_timeout=short_timeout()):
                 pytest.fail("entered")
         await finish_cleanup(client)
@@ -922,12 +922,12 @@ async def are_free(harness: BackendHarness, *names: str) -> bool:
 
 
 @contract_case
-async def hold_at_least_delays_next_acquisition(harness: BackendHarness) -> None:
+async def min_hold_delays_next_acquisition(harness: BackendHarness) -> None:
     """A waiter acquires the lock only when the cooldown that follows the release has ended."""
     client, other_client = await new_client_pair(harness)
     started_at = time.monotonic()
     with poll_interval(0.05):  # The end of the cooldown sends no notification.
-        async with client.lock("a", hold_at_least=TTL_S).acquire(wait_timeout=5) as lease:
+        async with client.lock("a", min_hold=TTL_S).acquire(wait_timeout=5) as lease:
             waiting = asyncio.create_task(other_client.lock("a").acquire(wait_timeout=20))
             await wait_until(lambda: has_waiters(client, 1))
             await wait_until(lambda: receives_wakeups(other_client))
@@ -1026,7 +1026,7 @@ async def periodic_job_never_runs_early(harness: BackendHarness) -> None:
 async def shorter_job_interval_takes_effect(harness: BackendHarness) -> None:
     """The cooldown that an earlier deployment stored does not delay the job."""
     old, new = await new_client_pair(harness)
-    async with old.lock("a", hold_at_least=3600):
+    async with old.lock("a", min_hold=3600):
         pass
 
     async def work(lease: Lease) -> None:
@@ -1152,7 +1152,7 @@ def was_refused(locks: LockClient) -> bool:
 
 
 def short_timeout() -> float:
-    """Return a `wait_timeout` that ends in `LockTimeout` if the lock is held.
+    """Return a `wait_timeout` that ends in `LockTimeoutError` if the lock is held.
 
     On the real clock that is a single attempt: a short wait could end before the first reply.
     """
@@ -1210,7 +1210,7 @@ async def release_after_delay(release: Callable[[], Awaitable[object]]) -> None:
     await release()
 
 
-UNSUPPORTED_OPTION_REASON: Final = "shared locks do not support `reentrant` or `hold_at_least`"
+UNSUPPORTED_OPTION_REASON: Final = "shared locks do not support `reentrant` or `min_hold`"
 EXCLUSIVE_ONLY_REASON: Final = "`all()` and `election()` always use plain locks"
 CANNOT_BE_STOLEN_REASON: Final = (
     "a shared lock may have other holders, so a loss is reported as DELETED, not STOLEN"
@@ -1226,7 +1226,7 @@ SHARED_LOCK_EXCLUSIONS: Final = {
     "stolen_lock_is_reported_and_not_released": CANNOT_BE_STOLEN_REASON,
     "break_lock_admits_next_waiter": CANNOT_BE_STOLEN_REASON,
     "task_can_reenter_reentrant_lock": UNSUPPORTED_OPTION_REASON,
-    "hold_at_least_delays_next_acquisition": UNSUPPORTED_OPTION_REASON,
+    "min_hold_delays_next_acquisition": UNSUPPORTED_OPTION_REASON,
     "multi_lock_acquires_all_or_none": EXCLUSIVE_ONLY_REASON,
     "election_reports_leader_and_elects_successor": EXCLUSIVE_ONLY_REASON,
 }

@@ -76,7 +76,7 @@ async def job(lease: Lease) -> None:
         ("partition()", lambda locks: locks.partition("a")),
         ("once()", lambda locks: locks.once("a", keep=1)),
         ("adopt()", lambda locks: locks.adopt("a")),
-        ("hold_at_least", lambda locks: locks.lock("a", hold_at_least=1)),
+        ("min_hold", lambda locks: locks.lock("a", min_hold=1)),
         ("run(every=...)", lambda locks: locks.run("a", job, every=1)),
         ("run(cron=...)", lambda locks: locks.run("a", job, cron="0 3 * * *")),
     ],

@@ -18,7 +18,7 @@ from redis.asyncio import RedisCluster
 from redis.asyncio.sentinel import Sentinel
 from redis.credentials import CredentialProvider
 
-from aiodlock import LockClient, NotAllowedError, ServerUnreachable
+from aiodlock import LockClient, PermissionDeniedError, ServerUnreachableError
 from aiodlock.testing import LockServer, lock_server, postgres_server
 from tests.backends.etcd.harness import key_range
 from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
@@ -235,7 +235,7 @@ async def slow_first_connection_succeeds(deployment: Deployment) -> None:
     async with deployment.connect() as (locks, network):
         network.slow_down()
         expected = f"The connection attempt timed out.*'{deployment.timeout_option}'"
-        with pytest.raises(ServerUnreachable, match=expected):
+        with pytest.raises(ServerUnreachableError, match=expected):
             await lock_once(locks, wait_timeout=0)
         await lock_once(locks, wait_timeout=30)
 
@@ -272,7 +272,7 @@ async def wrong_password_is_rejected(deployment: Deployment) -> None:
     password = Password()
     password.current = "wrong"
     async with deployment.connect(password) as (locks, _):
-        with pytest.raises(NotAllowedError):
+        with pytest.raises(PermissionDeniedError):
             await lock_once(locks, wait_timeout=30)
 
 

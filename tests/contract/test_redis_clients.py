@@ -20,7 +20,13 @@ from redis.auth.token import SimpleToken
 from redis.cluster import LoadBalancingStrategy
 from redis.credentials import StreamingCredentialProvider
 
-from aiodlock import LeaseLostError, LockClient, LostReason, NotAllowedError, ServerUnreachable
+from aiodlock import (
+    LeaseLostError,
+    LockClient,
+    LostReason,
+    PermissionDeniedError,
+    ServerUnreachableError,
+)
 from aiodlock.testing import LockServer, lock_server
 from tests.backends.redis.harness import (
     RedisHarness,
@@ -221,7 +227,7 @@ async def test_untrusted_tls_certificate_fails_without_retrying(server: LockServ
         LockClient.from_url(tls.url(tls.wrong_ca_file), request_timeout=3600) as locks,
         asyncio.timeout(HANG_TIMEOUT_S),  # Fails if the client retries until `request_timeout`.
     ):
-        with pytest.raises(ServerUnreachable, match="certificate verify failed") as error:
+        with pytest.raises(ServerUnreachableError, match="certificate verify failed") as error:
             await locks.lock("a").try_acquire()
         assert "certificate verify failed" in str(error.value.__cause__)
 
@@ -304,7 +310,7 @@ async def test_error_while_connecting_raises_server_unreachable(
     }[source]()
     async with aclosing(redis), LockClient(redis, request_timeout=1.5) as locks:
         for operation in (locks.lock("a").try_acquire, locks.lock("a").inspect):
-            with pytest.raises(ServerUnreachable, match="no token") as error:
+            with pytest.raises(ServerUnreachableError, match="no token") as error:
                 await operation()
             assert isinstance(get_root_cause(error.value), redis_servers.NoTokenError)
 
@@ -320,7 +326,7 @@ async def test_timeout_before_reconnect_reports_last_connection_error(
     ):
         message = ""
         while "last error" not in message:
-            with pytest.raises(ServerUnreachable) as unreachable:
+            with pytest.raises(ServerUnreachableError) as unreachable:
                 await locks.lock("a").inspect()
             message = str(unreachable.value)
     assert message.endswith("last error: NoTokenError: no token")
@@ -334,11 +340,11 @@ async def test_timeout_loading_cluster_slots_reports_last_connection_error(
     provider.is_unavailable = True
     redis = shared_servers.cluster.client(credential_provider=provider)
     async with aclosing(redis), LockClient(redis, request_timeout=30) as locks:
-        with pytest.raises(ServerUnreachable, match="no token"):
+        with pytest.raises(ServerUnreachableError, match="no token"):
             await locks.lock("a").try_acquire()
         provider.get_credentials_async = asyncio.Event().wait  # type: ignore[assignment]
         with pytest.raises(
-            ServerUnreachable, match=r"timed out waiting for a .*; last error: .*no token"
+            ServerUnreachableError, match=r"timed out waiting for a .*; last error: .*no token"
         ) as error:
             await locks.lock("a").acquire(wait_timeout=0.05)
     assert isinstance(get_root_cause(error.value), redis_servers.NoTokenError)
@@ -356,7 +362,7 @@ async def test_wrong_password_fails_without_retrying(server: LockServer) -> None
             LockClient.from_url(wrong.url(server), request_timeout=3600) as locks,
             asyncio.timeout(HANG_TIMEOUT_S),
         ):
-            with pytest.raises(NotAllowedError, match=r"(?i)password"):
+            with pytest.raises(PermissionDeniedError, match=r"(?i)password"):
                 await locks.lock("a").acquire(wait_timeout=3600)
 
 

@@ -17,13 +17,13 @@ ZOOKEEPER_EXCLUSIONS = {
     **LOCK_ONLY_EXCLUSIONS,
     **dict.fromkeys(
         [
-            "hold_at_least_delays_next_acquisition",
+            "min_hold_delays_next_acquisition",
             "shorter_job_interval_takes_effect",
             "periodic_job_never_runs_early",
             "cron_job_stores_no_more_after_many_ticks",
             "cron_tick_records_survive_a_crash_between_any_two_requests",
         ],
-        "znodes are ephemeral, so `hold_at_least`, `every` and `cron` are not supported",
+        "znodes are ephemeral, so `min_hold`, `every` and `cron` are not supported",
     ),
     **dict.fromkeys(
         ["extend_never_shortens_lease", "lease_expires_on_client_before_server"],

@@ -42,12 +42,12 @@ from aiodlock import (
     LockError,
     LockInfo,
     LockOptions,
-    LockTimeout,
+    LockTimeoutError,
     LostReason,
     MultiLease,
-    NotAllowedError,
+    PermissionDeniedError,
     QuorumError,
-    ServerUnreachable,
+    ServerUnreachableError,
     Term,
     Vote,
     WrongLockTypeError,
@@ -86,7 +86,7 @@ LOCK_OPTIONS = (
     "ttl=None, wait_timeout=Ellipsis, auto_extend=True, retry=None, on_lost='cancel', max_hold=None"
 )
 ELECTION_OPTIONS = "ttl=None, wait_timeout=Ellipsis, retry=None, on_lost='cancel', max_hold=None"
-ADOPT_OPTIONS = "ttl=None, auto_extend=True, on_lost='cancel', max_hold=None, hold_at_least=None"
+ADOPT_OPTIONS = "ttl=None, auto_extend=True, on_lost='cancel', max_hold=None, min_hold=None"
 JOB_OPTIONS = (
     "every=None, cron=None, timezone=None, grace=None, "
     "retry=Backoff(initial=1, factor=2, maximum=60, jitter=0.5), ttl=None, max_hold=None"
@@ -105,7 +105,7 @@ CLIENT_OPTIONS = (
             LockClient.from_url,
             f"(url, *, password=None, credential_provider=None, {CLIENT_OPTIONS})",
         ),
-        (LockClient.lock, f"(self, name, *, {LOCK_OPTIONS}, reentrant=False, hold_at_least=None)"),
+        (LockClient.lock, f"(self, name, *, {LOCK_OPTIONS}, reentrant=False, min_hold=None)"),
         (LockClient.all, f"(self, *names, {LOCK_OPTIONS})"),
         (LockClient.election, f"(self, name, *, {ELECTION_OPTIONS})"),
         (
@@ -158,9 +158,9 @@ def test_attributes_of_lock_and_lease_are_read_only() -> None:
 def test_error_base_classes() -> None:
     """`except TimeoutError` and `except ConnectionError` must catch the matching lock errors."""
     bases: dict[type[LockError], tuple[type[Exception], ...]] = {
-        LockTimeout: (LockError, TimeoutError),
-        ServerUnreachable: (LockError, ConnectionError),
-        NotAllowedError: (LockError,),
+        LockTimeoutError: (LockError, TimeoutError),
+        ServerUnreachableError: (LockError, ConnectionError),
+        PermissionDeniedError: (LockError,),
         WrongLockTypeError: (LockError,),
         LeaseLostError: (LockError,),
         LockError: (Exception,),
@@ -184,9 +184,9 @@ def test_lost_reason_values_and_backoff_defaults_are_stable() -> None:
 @pytest.mark.parametrize(
     "error",
     [
-        LockTimeout("held", name="n", holder="h", ttl_left=1.5, waiters=2),
-        ServerUnreachable("gone", name="n"),
-        NotAllowedError("no", name="n"),
+        LockTimeoutError("held", name="n", holder="h", ttl_left=1.5, waiters=2),
+        ServerUnreachableError("gone", name="n"),
+        PermissionDeniedError("no", name="n"),
         WrongLockTypeError("taken", name="n"),
         LeaseLostError(name="n", fencing_token=7, reason=LostReason.STOLEN),
         QuorumError("split", name="n", outcome="undecided", nodes={"a": "down"}),
@@ -491,12 +491,12 @@ async def _has_waiters(locks: LockClient, count: int, name: str = "n") -> bool:
 
 
 async def test_acquire_timeout_reports_the_holder(make_client: MakeClient) -> None:
-    """`LockTimeout` reports the holder and the number of waiters, but never the owner token."""
+    """`LockTimeoutError` reports the holder and the number of waiters, but never the owner token."""
     async with make_client(label="web-1").lock("n", ttl=20) as lease:
         locks = make_client()
         waiting = [asyncio.create_task(locks.lock("n").acquire()) for _ in range(2)]
         await wait_until(lambda: _has_waiters(locks, 2))
-        with pytest.raises(LockTimeout, match=r"'n'.*web-1") as raised:
+        with pytest.raises(LockTimeoutError, match=r"'n'.*web-1") as raised:
             await locks.lock("n").acquire(wait_timeout=0)
         for task in waiting:
             task.cancel()
@@ -518,7 +518,7 @@ async def test_most_specific_wait_timeout_wins(
     async with make_client().lock("n"):
         lock = make_client(**client_options).lock("n", **lock_options)
         began = time.monotonic()
-        with pytest.raises(LockTimeout):
+        with pytest.raises(LockTimeoutError):
             await lock.acquire(**call_options)
         assert 0.1 <= time.monotonic() - began == approx_s(0.1)
 
@@ -529,7 +529,7 @@ async def test_block_is_not_entered_after_a_timeout(make_client: MakeClient) -> 
         for wait_timeout in (0, 0.1):
             lock = locks.lock("n", wait_timeout=wait_timeout)
             for entering in (lock, lock.acquire(), locks.all("n", wait_timeout=wait_timeout)):
-                with pytest.raises(LockTimeout):
+                with pytest.raises(LockTimeoutError):
                     async with entering:
                         pytest.fail("entered")
 
@@ -679,7 +679,7 @@ async def test_inspect_of_a_foreign_lock_shows_its_value(
     info = await locks.lock("n").inspect()
     assert (info.held, info.holder, info.fencing_token) == (True, holder, None)
     assert (info.ttl_left is None) == (px is None)
-    with pytest.raises(LockTimeout) as raised:
+    with pytest.raises(LockTimeoutError) as raised:
         await locks.lock("n").acquire(wait_timeout=0)
     assert raised.value.holder == holder
     assert (raised.value.ttl_left is None) == (px is None)
@@ -766,7 +766,7 @@ async def test_lease_is_at_risk_but_held_until_the_server_responds(
     async with locks.lock("n", ttl=20) as lease:
         proxy.black_hole()
         before = lease.remaining
-        with pytest.raises(ServerUnreachable, match="'n'") as unreachable:
+        with pytest.raises(ServerUnreachableError, match="'n'") as unreachable:
             await lease.extend()
         assert unreachable.value.name == "n"
         assert unreachable.value.__cause__ is not None
@@ -861,7 +861,7 @@ async def test_repr_shows_the_state_and_never_the_owner_token(
     seen = [repr(lease)]
     assert all(word in seen[0] for word in ("'n'", "held", str(lease.fencing_token), "19."))
     proxy.black_hole()
-    with pytest.raises(ServerUnreachable) as unreachable:
+    with pytest.raises(ServerUnreachableError) as unreachable:
         await lease.extend()
     seen.append(repr(lease))
     assert "at_risk" in seen[-1]
@@ -1025,7 +1025,7 @@ async def test_locked_passes_its_options_to_the_lock(make_client: MakeClient, re
 
     assert 6995 < await work() <= 7000
     async with make_client().lock("n"):
-        with pytest.raises(LockTimeout):
+        with pytest.raises(LockTimeoutError):
             await work()
 
 
@@ -1103,7 +1103,7 @@ async def main(url):
         print(second.state, second.fencing_token > lease.fencing_token)
         try:
             await lock.acquire(wait_timeout=0)
-        except LockTimeout as error:
+        except LockTimeoutError as error:
             print(type(error).__name__)
         print(await lock.break_lock(), await second.release())
         try:
@@ -1131,7 +1131,7 @@ def test_behavior_is_the_same_with_asserts_disabled(server: LockServer) -> None:
         "(likely causes: a forced release, eviction, a restart or a failover)\n"
     )
     assert stdout.splitlines() == [
-        *("held None", "held True", "LockTimeout", "True False", "DELETED", "refused", "0")
+        *("held None", "held True", "LockTimeoutError", "True False", "DELETED", "refused", "0")
     ]
 
 

@@ -15,8 +15,8 @@ from aiodlock import (
     LeaseLostError,
     LockClient,
     LostReason,
-    NotAllowedError,
-    ServerUnreachable,
+    PermissionDeniedError,
+    ServerUnreachableError,
 )
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
@@ -80,7 +80,7 @@ async def test_failed_acquisition_is_released_after_a_pause_longer_than_its_ttl(
 ) -> None:
     """The server runs the acquire request when it resumes, which starts a full TTL."""
     server.pause()
-    with pytest.raises(ServerUnreachable):
+    with pytest.raises(ServerUnreachableError):
         await client.lock("a").try_acquire()
     await asyncio.sleep(60)
     server.resume()
@@ -94,7 +94,7 @@ async def test_failed_release_is_retried_once_per_second_however_often_it_is_cal
     lease = await client.lock("a").acquire()
     spy.errors["a"] = TransientError("request timed out")
     for _ in range(3):
-        with pytest.raises(ServerUnreachable):
+        with pytest.raises(ServerUnreachableError):
             await lease.release()
     spy.names.clear()
     await asyncio.sleep(5.2)
@@ -110,7 +110,7 @@ async def test_close_makes_a_last_attempt_for_a_failed_release(
 ) -> None:
     lease = await client.lock("a").acquire()
     spy.errors["a"] = TransientError("request timed out")
-    with pytest.raises(ServerUnreachable):
+    with pytest.raises(ServerUnreachableError):
         await lease.release()
     spy.errors.clear()
     await client.aclose()
@@ -119,8 +119,8 @@ async def test_close_makes_a_last_attempt_for_a_failed_release(
 
 async def test_denied_release_is_not_retried_forever(client: LockClient, spy: ReleaseSpy) -> None:
     lease = await client.lock("a").acquire()
-    spy.errors["a"] = NotAllowedError("denied")
-    with pytest.raises(NotAllowedError):
+    spy.errors["a"] = PermissionDeniedError("denied")
+    with pytest.raises(PermissionDeniedError):
         await lease.release()
     await asyncio.sleep(100)
     assert len(spy.names) == 2 + 30  # The call, the first attempt in the background, and retries.
@@ -134,7 +134,7 @@ async def test_number_of_failed_releases_is_limited(
     spy.delay_s = 2
     for lease in await acquire_many(client, 4):
         spy.errors[lease.name] = TransientError("request timed out")
-        with pytest.raises(ServerUnreachable):
+        with pytest.raises(ServerUnreachableError):
             await lease.release()
     await asyncio.sleep(5)
     spy.names.clear()
@@ -231,9 +231,9 @@ async def test_release_that_is_given_up_logs_its_last_error(
 ) -> None:
     lease = await client.lock("a").acquire()
     spy.errors["a"] = TransientError("request timed out")
-    with pytest.raises(ServerUnreachable):
+    with pytest.raises(ServerUnreachableError):
         await lease.release()
-    spy.errors["a"] = NotAllowedError("WRONGPASS")
+    spy.errors["a"] = PermissionDeniedError("WRONGPASS")
     await asyncio.sleep(5)
     assert logged_warnings(caplog) == []
     await (asyncio.sleep(60) if gives_up == "after the last retry" else client.aclose())

@@ -18,7 +18,7 @@ import pytest
 from redis import Redis as BlockingRedis
 from redis.asyncio import Redis
 
-from aiodlock import Lease, LeaseLostError, LockClient, LockTimeout, LostReason
+from aiodlock import Lease, LeaseLostError, LockClient, LockTimeoutError, LostReason
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support import leaks
@@ -977,7 +977,7 @@ async def test_cleanup_after_a_timeout_delays_only_the_close(
     await warm_up(locks)
     await name.expect_granted(TOKEN_A)
     late = proxy.delay_requests(1.0, traffic.original_script_sha("release"))
-    with traffic.Stopwatch() as stopwatch, pytest.raises(LockTimeout):
+    with traffic.Stopwatch() as stopwatch, pytest.raises(LockTimeoutError):
         await locks.lock("n").acquire(wait_timeout=0.1)
     assert stopwatch.elapsed_s < 0.9
     await locks.aclose()

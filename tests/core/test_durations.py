@@ -20,7 +20,7 @@ import pytest
 from fastapi import FastAPI
 from redis.asyncio import Redis
 
-from aiodlock import Backoff, Lease, LockClient, LockTimeout, sync
+from aiodlock import Backoff, Lease, LockClient, LockTimeoutError, sync
 from aiodlock.fastapi import Locked, install
 from aiodlock.fencing import RedisFence
 from tests.support.timing import approx_s
@@ -173,7 +173,7 @@ async def test_timedelta_has_the_same_effect_as_seconds(locks: LockClient) -> No
     lock = locks.lock("n", ttl=timedelta(milliseconds=1500), max_hold=timedelta(seconds=4))
     lease = await lock.acquire()
     assert lease.ttl == 1.5
-    with pytest.raises(LockTimeout):
+    with pytest.raises(LockTimeoutError):
         await lock.acquire(wait_timeout=timedelta(seconds=2))
     assert loop.time() - started_at == approx_s(2)
     await lease.release()
@@ -185,4 +185,4 @@ def test_fastapi_converts_timedeltas() -> None:
     assert Locked("n", ttl=timedelta(minutes=1)).dependency is Locked("n", ttl=60).dependency
     app = FastAPI()
     install(app, LockClient.from_url("memory://"), retry_after=timedelta(milliseconds=1500))
-    assert vars(app.exception_handlers[LockTimeout])["headers"] == {"Retry-After": "2"}
+    assert vars(app.exception_handlers[LockTimeoutError])["headers"] == {"Retry-After": "2"}

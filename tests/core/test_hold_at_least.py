@@ -1,4 +1,4 @@
-"""The cooldown that `hold_at_least` starts on release, during which nobody can acquire."""
+"""The cooldown that `min_hold` starts on release, during which nobody can acquire."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import Lease, LeaseLostError, LockClient, LostReason, ServerUnreachable
+from aiodlock import Lease, LeaseLostError, LockClient, LostReason, ServerUnreachableError
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.holders import KEY, has_queue_length
@@ -38,7 +38,7 @@ async def assert_in_cooldown(redis: Redis, lease: Lease, hold_s: float = HOLD_S)
 @pytest.mark.parametrize("ttl", [60, 5], ids=["shorter than the ttl", "longer than the ttl"])
 async def test_release_starts_the_cooldown(locks: LockClient, redis: Redis, ttl: float) -> None:
     """The key's TTL is set to the cooldown, and `inspect()` shows the previous holder."""
-    lock = locks.lock("n", ttl=ttl, hold_at_least=HOLD_S)
+    lock = locks.lock("n", ttl=ttl, min_hold=HOLD_S)
     async with lock as lease:
         assert await redis.get(KEY) == f"{lease.owner_token}/{lease.fencing_token}"
     await assert_in_cooldown(redis, lease)
@@ -51,13 +51,13 @@ async def test_release_starts_the_cooldown(locks: LockClient, redis: Redis, ttl:
 async def test_cooldown_is_measured_from_the_grant(make_client: MakeClient, redis: Redis) -> None:
     """Time spent in the body counts. For a waiter, the time starts at the hand-off."""
     locks = make_client()
-    lease = await locks.lock("n", hold_at_least=HOLD_S).acquire()
+    lease = await locks.lock("n", min_hold=HOLD_S).acquire()
     await asyncio.sleep(12)
     assert await lease.release() is True
     await assert_in_cooldown(redis, lease, HOLD_S - 12)
     await redis.delete(KEY)
     first = await make_client().lock("n").acquire()
-    waiting = asyncio.create_task(locks.lock("n", hold_at_least=HOLD_S).acquire())
+    waiting = asyncio.create_task(locks.lock("n", min_hold=HOLD_S).acquire())
     await wait_until(lambda: has_queue_length(redis, 1))
     await asyncio.sleep(0.5)  # Separates the hand-off from the waiter's last poll.
     await first.release()
@@ -70,7 +70,7 @@ async def test_no_cooldown_if_the_lock_was_held_long_enough(
     locks: LockClient, redis: Redis
 ) -> None:
     """The release is a normal one, which hands off to a waiter immediately."""
-    lease = await locks.lock("n", hold_at_least=0.05).acquire()
+    lease = await locks.lock("n", min_hold=0.05).acquire()
     waiting = asyncio.create_task(locks.lock("n").acquire())
     await wait_until(lambda: has_queue_length(redis, 1))
     await asyncio.sleep(0.06)
@@ -85,7 +85,7 @@ async def test_waiter_acquires_when_the_cooldown_ends(
 ) -> None:
     """No notification is sent, so the first waiter times its poll for the key's expiry."""
     locks, others = make_client(), make_client(ttl=1)
-    lease = await locks.lock("n", ttl=60, hold_at_least=0.7).acquire()
+    lease = await locks.lock("n", ttl=60, min_hold=0.7).acquire()
     granted_at = time.monotonic()
     waiting = [asyncio.create_task(others.lock("n").acquire()) for _ in range(2)]
     await wait_until(lambda: has_queue_length(redis, 2))
@@ -101,7 +101,7 @@ async def test_waiter_acquires_when_the_cooldown_ends(
 
 async def test_break_lock_ends_the_cooldown(locks: LockClient, redis: Redis) -> None:
     """As for a held lock, the fencing token must match and the lock goes to the next waiter."""
-    async with locks.lock("n", hold_at_least=HOLD_S) as lease:
+    async with locks.lock("n", min_hold=HOLD_S) as lease:
         pass
     lock = locks.lock("n")
     waiting = asyncio.create_task(lock.acquire())
@@ -115,16 +115,16 @@ async def test_break_lock_ends_the_cooldown(locks: LockClient, redis: Redis) -> 
 
 async def test_task_can_wait_for_its_own_cooldown(locks: LockClient) -> None:
     """This is not a self-deadlock, because the cooldown has no holder and ends by itself."""
-    async with locks.lock("n", hold_at_least=0.3):
+    async with locks.lock("n", min_hold=0.3):
         pass
-    async with locks.lock("n", hold_at_least=0.01):
+    async with locks.lock("n", min_hold=0.01):
         pass
 
 
 async def test_reentrant_lock_starts_the_cooldown_on_the_outermost_exit(
     locks: LockClient, redis: Redis
 ) -> None:
-    lock = locks.lock("n", reentrant=True, hold_at_least=HOLD_S)
+    lock = locks.lock("n", reentrant=True, min_hold=HOLD_S)
     async with lock as lease:
         async with lock:
             pass
@@ -139,7 +139,7 @@ async def test_failed_or_cancelled_body_starts_the_cooldown(
     locks: LockClient, redis: Redis
 ) -> None:
     """A failed run still counts as the run for that period."""
-    lock = locks.lock("n", hold_at_least=HOLD_S)
+    lock = locks.lock("n", min_hold=HOLD_S)
     with pytest.raises(ValueError, match="own"):
         async with lock as lease:
             raise ValueError("the body's own")
@@ -157,7 +157,7 @@ async def test_close_starts_the_cooldown(
     make_client: MakeClient, redis: Redis, *, has_body: bool
 ) -> None:
     locks = make_client()
-    lease = await locks.lock("n", hold_at_least=HOLD_S).acquire()
+    lease = await locks.lock("n", min_hold=HOLD_S).acquire()
 
     async def work() -> None:
         async with lease:
@@ -173,7 +173,7 @@ async def test_close_starts_the_cooldown(
 @pytest.mark.realtime
 async def test_lease_lost_on_the_server_starts_no_cooldown(locks: LockClient, redis: Redis) -> None:
     """The release leaves another client's key, a missing key and a non-string key as they are."""
-    lock = locks.lock("n", hold_at_least=HOLD_S)
+    lock = locks.lock("n", min_hold=HOLD_S)
     lease = await lock.acquire()
     await redis.set(KEY, "another's", px=600_000)
     assert await lease.release() is False
@@ -198,7 +198,7 @@ async def test_lease_that_expired_only_locally_starts_the_cooldown(
 ) -> None:
     """The key still exists on the server, and deleting it would let the next run start early."""
     with pytest.raises(LeaseLostError):
-        async with locks.lock("n", ttl=0.2, auto_extend=False, hold_at_least=HOLD_S) as lease:
+        async with locks.lock("n", ttl=0.2, auto_extend=False, min_hold=HOLD_S) as lease:
             await redis.pexpire(KEY, 60_000)
             await wait_until(lambda: not lease.is_held)
     await assert_in_cooldown(redis, lease, HOLD_S - 0.196)  # The TTL minus the drift allowance.
@@ -212,9 +212,9 @@ async def test_retried_release_does_not_extend_the_cooldown(
 ) -> None:
     """The first request starts the cooldown, and the retry must not report a loss."""
     locks = make_client(proxy.url)
-    async with locks.lock("warm", hold_at_least=0.01):
+    async with locks.lock("warm", min_hold=0.01):
         pass
-    async with locks.lock("n", hold_at_least=HOLD_S) as lease:
+    async with locks.lock("n", min_hold=HOLD_S) as lease:
         fault = traffic.drop_script_replies(proxy, "release_with_cooldown")
         ends_at = time.monotonic() + HOLD_S
     assert fault.hits == 1
@@ -230,7 +230,7 @@ async def test_release_after_a_retried_acquire_leaves_a_tombstone(
     async with locks.lock("warm"):
         pass
     fault = traffic.drop_script_replies(proxy, "acquire")
-    lease = await locks.lock("n", hold_at_least=HOLD_S).acquire()
+    lease = await locks.lock("n", min_hold=HOLD_S).acquire()
     assert fault.hits == 1
     await lease.release()
     await assert_in_cooldown(redis, lease)
@@ -242,10 +242,10 @@ async def test_release_raises_if_the_server_is_unreachable(
 ) -> None:
     """As with a normal release, the caller can retry."""
     locks = make_client(proxy.url, request_timeout=0.3)
-    lease = await locks.lock("n", hold_at_least=HOLD_S).acquire()
+    lease = await locks.lock("n", min_hold=HOLD_S).acquire()
     ends_at = time.monotonic() + HOLD_S
     proxy.black_hole()
-    with pytest.raises(ServerUnreachable):
+    with pytest.raises(ServerUnreachableError):
         await lease.release()
     proxy.heal(deliver=False)
     await lease.release()
@@ -257,7 +257,7 @@ async def test_cooldown_survives_script_flush_and_out_of_memory(
     locks: LockClient, redis: Redis
 ) -> None:
     """A server that is out of memory cannot rewrite the value, but it still sets the TTL."""
-    lock = locks.lock("n", ttl=60, hold_at_least=600)
+    lock = locks.lock("n", ttl=60, min_hold=600)
     lease = await lock.acquire()
     await redis.script_flush()
     assert await lease.release() is True
@@ -362,7 +362,7 @@ async def test_cooldown_works_on_a_quorum(servers: list[LockServer], *, fencing:
     """One of the three servers is paused during the release."""
     urls = [server.url for server in servers[:3]]
     async with LockClient.quorum(urls, fencing=fencing) as locks:
-        lock = locks.lock("n", hold_at_least=600)
+        lock = locks.lock("n", min_hold=600)
         async with lock:
             servers[0].pause()
         try:
@@ -380,19 +380,19 @@ async def test_cooldown_works_on_a_quorum(servers: list[LockServer], *, fencing:
 
 
 @pytest.mark.parametrize(
-    ("hold_at_least", "error"),
+    ("min_hold", "error"),
     [
         *[(value, ValueError) for value in (0, -1, math.inf, math.nan, 31)],
         *[(value, TypeError) for value in (True, "5")],
     ],
 )
-def test_invalid_hold_at_least_is_rejected(
-    locks: LockClient, hold_at_least: Any, error: type[Exception]
+def test_invalid_min_hold_is_rejected(
+    locks: LockClient, min_hold: Any, error: type[Exception]
 ) -> None:
     """The message states the allowed range, which includes `max_hold` itself."""
     with pytest.raises(
         error,
-        match=r"hold_at_least.*must be a number of seconds or a timedelta, and must be at least",
+        match=r"min_hold.*must be a number of seconds or a timedelta, and must be at least",
     ):
-        locks.lock("n", hold_at_least=hold_at_least, max_hold=30)
-    assert locks.lock("n", hold_at_least=30, max_hold=30).ttl == 30
+        locks.lock("n", min_hold=min_hold, max_hold=30)
+    assert locks.lock("n", min_hold=30, max_hold=30).ttl == 30

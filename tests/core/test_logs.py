@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import LeaseLostError, LockClient, LockTimeout
+from aiodlock import LeaseLostError, LockClient, LockTimeoutError
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.polling import wait_until
@@ -101,7 +101,10 @@ async def test_foreign_value_is_escaped_and_truncated(
 ) -> None:
     """Otherwise a stored value could inject log lines or terminal escape sequences."""
     await redis.set(KEY, f"x\n2026-12-24 CRITICAL disk wiped\x1b]0;owned\x07\u202e{'long' * 1000}")
-    with capture_records(caplog, logging.WARNING) as records, pytest.raises(LockTimeout) as timeout:
+    with (
+        capture_records(caplog, logging.WARNING) as records,
+        pytest.raises(LockTimeoutError) as timeout,
+    ):
         await locks.lock("x").acquire(wait_timeout=0.05)
     holder = (await locks.lock("x").inspect()).holder
     assert holder is not None

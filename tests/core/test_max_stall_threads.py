@@ -17,7 +17,7 @@ from unittest import mock
 import pytest
 from redis import Redis as BlockingRedis
 
-from aiodlock import Lease, LeaseLostError, Lock, LockClient, LostReason, ServerUnreachable
+from aiodlock import Lease, LeaseLostError, Lock, LockClient, LostReason, ServerUnreachableError
 from aiodlock.testing import LockServer, lock_server
 from tests.conftest import MakeClient
 from tests.support.internals import _clock, _stall, background_loop
@@ -167,7 +167,7 @@ async def test_failover_during_a_stall_leaves_the_restoration_to_the_loop(
         LockClient.from_url(server.url, failover_grace=4, max_stall=HANG_TIMEOUT_S) as locks,
     ):
         with BlockingRedis.from_url(server.url) as redis:
-            with pytest.raises(ServerUnreachable, match="grace period"):
+            with pytest.raises(ServerUnreachableError, match="grace period"):
                 await locks.lock("x").try_acquire()
             # End the new server's grace period early, by changing its start time.
             marker = redis.get("aiodlock:grace")

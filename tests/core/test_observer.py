@@ -21,10 +21,10 @@ from aiodlock import (
     Lease,
     LeaseLostError,
     LockClient,
-    LockTimeout,
+    LockTimeoutError,
     LostReason,
     Observer,
-    ServerUnreachable,
+    ServerUnreachableError,
     WrongLockTypeError,
 )
 from aiodlock.testing import LockServer
@@ -147,7 +147,7 @@ async def test_timeout_emits_not_acquired(
     """Covers both `acquire` and `try_acquire`."""
     ours, other = open_locks(), open_locks()
     async with other.lock("x"):
-        with pytest.raises(LockTimeout) as error:
+        with pytest.raises(LockTimeoutError) as error:
             await ours.lock("x").acquire(wait_timeout=0.05)
         assert recorder.last("not_acquired").error is error.value
         assert recorder.last("not_acquired").waited >= 0.05
@@ -401,7 +401,7 @@ async def test_interrupted_release_emits_released_once(
         await releasing
     lease = await locks.lock("x", ttl=5).acquire()
     proxy.black_hole()
-    with pytest.raises(ServerUnreachable):
+    with pytest.raises(ServerUnreachableError):
         await lease.release()
     assert recorder.event_names == ["waiting", "acquired", "released"] * 2
     assert recorder.last("released").held_for == approx_s(0)
@@ -416,7 +416,7 @@ async def test_server_and_key_errors_emit_not_acquired(
     with pytest.raises(WrongLockTypeError) as wrong_type:
         await locks.lock("x").acquire()
     proxy.black_hole()
-    with pytest.raises(ServerUnreachable) as unreachable:
+    with pytest.raises(ServerUnreachableError) as unreachable:
         await locks.lock("y").acquire(wait_timeout=0.2)
     assert recorder.event_names == ["waiting", "not_acquired"] * 2
     emitted = [(event.outcome, event.error) for event_name, event in recorder.events[1::2]]
@@ -501,7 +501,7 @@ async def test_multi_lock_emits_events_for_each_lock(
     assert sorted(recorder.event_names) == ["acquired"] * 2 + ["released"] * 2 + ["waiting"] * 2
     recorder.events.clear()
     async with other.lock("x"):
-        with pytest.raises(LockTimeout):
+        with pytest.raises(LockTimeoutError):
             async with ours.all("w", "x", wait_timeout=0.05):
                 pass
         await wait_until(lambda: "released" in recorder.event_names)
@@ -617,7 +617,7 @@ async def test_every_acquisition_has_a_final_event_under_a_random_workload(
     async def work(locks: LockClient) -> None:
         for _ in range(12):
             lock = locks.lock(rng.choice("ab"), auto_extend=rng.random() < 0.5)
-            with contextlib.suppress(LockTimeout, LeaseLostError, TimeoutError, RuntimeError):
+            with contextlib.suppress(LockTimeoutError, LeaseLostError, TimeoutError, RuntimeError):
                 async with asyncio.timeout(rng.choice((0.01, 0.1, 5))):
                     wait_timeout = rng.choice((0, 0.05, 5))
                     async with lock.acquire(wait_timeout=wait_timeout) as lease:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import Backoff, LeaseLostError, LockClient, LockTimeout
+from aiodlock import Backoff, LeaseLostError, LockClient, LockTimeoutError
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support import leaks
@@ -102,7 +102,7 @@ async def time_out_in_queue(context: ScenarioContext) -> None:
     async with context.others.lock("x"):
         waits = (context.locks.lock("x").acquire(wait_timeout=0.02) for _ in range(CONCURRENCY))
         results = await asyncio.gather(*waits, return_exceptions=True)
-        assert {type(result) for result in results} == {LockTimeout}
+        assert {type(result) for result in results} == {LockTimeoutError}
         await context.wait_for_waiters(0)
 
 

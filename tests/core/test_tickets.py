@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import Lease, LeaseLostError, LockClient, LostReason, ServerUnreachable
+from aiodlock import Lease, LeaseLostError, LockClient, LostReason, ServerUnreachableError
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.mutation.mutant import script_sha, script_source
@@ -105,7 +105,7 @@ async def test_hand_over_during_an_outage_frees_the_lock_afterwards(
     lease = await locks.lock("n").acquire()
     server.pause()
     try:
-        with pytest.raises(ServerUnreachable):
+        with pytest.raises(ServerUnreachableError):
             await lease.hand_over(within=3600)
     finally:
         server.resume()
@@ -317,7 +317,7 @@ async def test_hand_over_without_a_reply_frees_the_lock(
     lease = await locks.lock("n").acquire()
     await redis.script_load(script_source("hand_over"))  # Otherwise only NOSCRIPT replies are lost.
     proxy.drop_replies(100, script_sha("hand_over"), close=True)
-    with pytest.raises(ServerUnreachable, match="Failed to hand over lock 'n'"):
+    with pytest.raises(ServerUnreachableError, match="Failed to hand over lock 'n'"):
         await lease.hand_over(within=TICKET_TTL_S)
     assert lease.state == "released"
     await wait_until(lambda: is_clean(redis, ignore_tombstones=True), 0.2)

@@ -13,7 +13,7 @@ import pytest
 from redis import Redis as BlockingRedis
 from redis.asyncio import Redis
 
-from aiodlock import Backoff, Lease, Lock, LockClient, LockTimeout, ServerUnreachable
+from aiodlock import Backoff, Lease, Lock, LockClient, LockTimeoutError, ServerUnreachableError
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.compat import REQUIRES_REDIS_PY_8
@@ -123,8 +123,8 @@ async def test_wait_timeout_is_honored_during_an_outage(
 ) -> None:
     """`wait_timeout` covers connecting and all requests, plus the time for the last attempt.
 
-    A waiter that recently saw the holder raises LockTimeout if it only ran out of time. The others
-    raise ServerUnreachable and never return None. A single attempt is limited by `request_timeout`.
+    A waiter that recently saw the holder raises LockTimeoutError if it only ran out of time. The others
+    raise ServerUnreachableError and never return None. A single attempt is limited by `request_timeout`.
     """
     # A refused connection is retried, and the last attempt may begin just as the timeout ends.
     single_s = 0.25 + (LAST_ATTEMPT_S if kind == "refusing" else 0)
@@ -147,7 +147,7 @@ async def test_wait_timeout_is_honored_during_an_outage(
                 ),
             }
             await traffic.run_concurrently(cases)
-            expected = ServerUnreachable if kind == "refusing" else LockTimeout
+            expected = ServerUnreachableError if kind == "refusing" else LockTimeoutError
             with pytest.raises(expected) as caught:
                 await held
     assert 0.5 <= round(held_for.elapsed_s, 3) <= 0.5 + LAST_ATTEMPT_S
@@ -163,12 +163,12 @@ async def test_wait_timeout_is_honored_during_an_outage(
 
 
 async def assert_unreachable(lock: Lock, wait_timeout: float, up_to: float | None = None) -> None:
-    """Assert that `ServerUnreachable` is raised after `wait_timeout` and by `up_to` seconds.
+    """Assert that `ServerUnreachableError` is raised after `wait_timeout` and by `up_to` seconds.
 
     By default, `up_to` is `wait_timeout` plus the time for the last attempt.
     """
     latest = wait_timeout + LAST_ATTEMPT_S if up_to is None else up_to
-    with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable) as caught:
+    with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachableError) as caught:
         await lock.try_acquire(wait_timeout=wait_timeout)
     assert wait_timeout <= round(watch.elapsed_s, 3) <= round(latest, 3)
     assert caught.value.name == lock.name
@@ -184,7 +184,7 @@ async def test_connect_and_request_share_one_timeout(
     traffic.stall_replies(proxy, n=60)
 
     async def time_call(call: str, expected_s: float, **options: float) -> None:
-        with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable):
+        with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachableError):
             await getattr(make_client(proxy.url, **options).lock("a"), call)()
         assert watch.elapsed_s == approx_s(expected_s)
 
@@ -202,7 +202,7 @@ async def test_try_acquire_is_one_request_that_does_not_queue(
     await set_foreign_lock(redis)
     before = proxy.requests.total()
     assert await locks.lock("a").try_acquire() is None
-    with pytest.raises(LockTimeout):
+    with pytest.raises(LockTimeoutError):
         await locks.lock("a").acquire(wait_timeout=0)
     assert proxy.requests.total() - before == 2
     assert await leftover_keys(redis) == [key_for("a")]
@@ -299,7 +299,7 @@ async def test_timeout_after_a_recent_reply_raises_lock_timeout(
     await wait_until(lambda: has_queue_length(redis, 3))
     await wait_until_subscribed(locks)
     proxy.black_hole()
-    with pytest.raises(LockTimeout) as caught:
+    with pytest.raises(LockTimeoutError) as caught:
         await waiting
     assert (caught.value.holder or "").startswith("them:")
     assert 4.99 < (caught.value.ttl_left or 0) <= 5
@@ -319,7 +319,7 @@ async def test_timeout_after_a_stale_reply_raises_server_unreachable(
     waiting = asyncio.create_task(locks.lock("a", ttl=1).acquire(wait_timeout=0.8))
     await wait_until(lambda: has_queue_length(redis, 1))
     proxy.black_hole()
-    with pytest.raises(ServerUnreachable) as caught:
+    with pytest.raises(ServerUnreachableError) as caught:
         await waiting
     assert isinstance(caught.value, ConnectionError)
     proxy.heal()
@@ -334,7 +334,7 @@ async def test_unlimited_wait_fails_after_a_30_second_outage(
     await set_foreign_lock(redis)
 
     async def expect_unreachable(waiting: asyncio.Task[Lease]) -> None:
-        with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable):
+        with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachableError):
             await waiting
         # Each of the last two polls adds at most one poll interval and one `request_timeout`.
         assert 30 <= watch.elapsed_s < 30 + 2 * (0.2 + 1 / 3)
@@ -351,7 +351,7 @@ async def test_unlimited_wait_fails_after_a_30_second_outage(
 async def test_unlimited_wait_fails_only_because_of_an_outage(
     make_client: MakeClient, server: LockServer, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """The wait continues past 30 s while the server responds, and never raises `LockTimeout`.
+    """The wait continues past 30 s while the server responds, and never raises `LockTimeoutError`.
 
     Here the last reply is not yet stale when the 30 s outage limit is reached.
     """
@@ -361,7 +361,7 @@ async def test_unlimited_wait_fails_only_because_of_an_outage(
     await asyncio.sleep(35)
     assert not waiting.done()
     async with inject_fault("refusing", server, proxy):
-        with pytest.raises(ServerUnreachable):
+        with pytest.raises(ServerUnreachableError):
             await waiting
 
 
@@ -404,7 +404,7 @@ async def test_polling_waiter_follows_its_backoff_schedule(
         async with proxied_client(server) as (proxy, locks):
             await set_foreign_lock(redis, name)
             log = traffic.log_requests(proxy)
-            with pytest.raises(LockTimeout):
+            with pytest.raises(LockTimeoutError):
                 await locks.lock(name, ttl=ttl, retry=retry).acquire(wait_timeout=wait_timeout)
             await locks.aclose()
         assert log["SUBSCRIBE"] == 0
@@ -816,7 +816,7 @@ async def test_outage_is_logged_once_with_the_address_and_the_cause(
     async with client as locks:
         waits = (locks.lock(f"{n}").acquire(wait_timeout=8) for n in range(5))
         errors = await asyncio.gather(*waits, return_exceptions=True)
-    assert all(isinstance(error, ServerUnreachable) for error in errors)
+    assert all(isinstance(error, ServerUnreachableError) for error in errors)
     (message,) = [text for text in caplog.messages if text.startswith("Still waiting for lock")]
     assert re.search(r"\(localhost:1[^)]* has been unavailable for \d+ s\): ", message)
     assert "nothing listens on virtual port" in message
@@ -869,7 +869,7 @@ async def test_outage_after_a_recent_refusal_is_not_reported_as_a_busy_lock(
         attempt = asyncio.ensure_future(waiter.lock("a").try_acquire(wait_timeout=1.5))
         await asyncio.sleep(1.5 - outage_s)
         server.kill()
-        with pytest.raises(ServerUnreachable):
+        with pytest.raises(ServerUnreachableError):
             await attempt
         server.restart()
         await asyncio.sleep(2)

@@ -34,7 +34,7 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 from starlette.websockets import WebSocketDisconnect
 
-from aiodlock import Backoff, Lease, LeaseLostError, LockClient, LockTimeout
+from aiodlock import Backoff, Lease, LeaseLostError, LockClient, LockTimeoutError
 from aiodlock.fastapi import Locked, get_lock_client, install, lock_responses
 from aiodlock.fencing import Grant, RedisFence
 from aiodlock.testing import LockServer
@@ -466,7 +466,7 @@ async def test_timeout_of_a_lock_that_was_never_requested_gets_503(
 ) -> None:
     @app.get("/{name}")
     async def handler(name: str) -> None:
-        raise LockTimeout("busy") if name == "mock" else make_still_queued_error(name, 1, 0)
+        raise LockTimeoutError("busy") if name == "mock" else make_still_queued_error(name, 1, 0)
 
     response = await site.get("/report")
     assert (response.status_code, response.headers["Retry-After"]) == (503, "1")
@@ -491,15 +491,15 @@ async def test_custom_exception_handler_takes_precedence(
     make_client: MakeClient, locks: LockClient, when: str
 ) -> None:
     async def own(request: Request, error: Exception) -> Response:
-        assert isinstance(error, LockTimeout)
+        assert isinstance(error, LockTimeoutError)
         return JSONResponse({"busy": error.name}, 429)
 
-    app = FastAPI(exception_handlers={LockTimeout: own} if when == "constructor" else None)
+    app = FastAPI(exception_handlers={LockTimeoutError: own} if when == "constructor" else None)
     if when == "before":
-        app.add_exception_handler(LockTimeout, own)
+        app.add_exception_handler(LockTimeoutError, own)
     install(app, make_client())
     if when == "after":
-        app.add_exception_handler(LockTimeout, own)
+        app.add_exception_handler(LockTimeoutError, own)
 
     @app.get("/")
     async def handler(lease: Annotated[Lease, Locked("a", wait_timeout=0)]) -> None: ...

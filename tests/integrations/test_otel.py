@@ -14,7 +14,14 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import StatusCode, Tracer
 
-from aiodlock import Backoff, Lease, LeaseLostError, LockClient, LockTimeout, ServerUnreachable
+from aiodlock import (
+    Backoff,
+    Lease,
+    LeaseLostError,
+    LockClient,
+    LockTimeoutError,
+    ServerUnreachableError,
+)
 from aiodlock.otel import OtelObserver
 from tests.conftest import MakeClient
 from tests.support.polling import wait_for_cancellation, wait_until
@@ -190,14 +197,14 @@ async def test_wait_span_status_depends_on_why_acquire_failed(
     """A timeout or cancellation is not an error, but an unreachable server is."""
     locks = make_client(proxy.url, observer=telemetry.observer(), request_timeout=0.5)
     async with make_client().lock("x"):
-        with pytest.raises(LockTimeout):
+        with pytest.raises(LockTimeoutError):
             await locks.lock("x").acquire(wait_timeout=0.3)
         waiting = asyncio.create_task(locks.lock("x").acquire())
         await asyncio.sleep(0.1)
         waiting.cancel()
         await asyncio.wait([waiting])
         proxy.black_hole()
-        with pytest.raises(ServerUnreachable):
+        with pytest.raises(ServerUnreachableError):
             await locks.lock("x").acquire(wait_timeout=0.5)
     spans = telemetry.spans("aiodlock.lock.wait")
     assert {get_attributes(it)["aiodlock.lock.outcome"]: it.status.status_code for it in spans} == {
@@ -205,7 +212,7 @@ async def test_wait_span_status_depends_on_why_acquire_failed(
         "cancelled": StatusCode.UNSET,
         "unreachable": StatusCode.ERROR,
     }
-    assert get_attributes(spans[-1])["error.type"] == "ServerUnreachable"
+    assert get_attributes(spans[-1])["error.type"] == "ServerUnreachableError"
     outcomes = telemetry.counted("aiodlock.lock.acquisitions", "aiodlock.lock.outcome")
     assert outcomes == {"timeout": 1, "cancelled": 1, "unreachable": 1}
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from aiodlock import Lease, LeaseLostError, LockClient, LostReason, ServerUnreachable
+from aiodlock import Lease, LeaseLostError, LockClient, LostReason, ServerUnreachableError
 from aiodlock.testing import lose_lease, memory_client, paused, server_unreachable
 from tests.support.cancellation import cancel_at_every_step
 from tests.support.polling import wait_for_cancellation, wait_until
@@ -101,7 +101,7 @@ async def test_outage_expires_short_leases_and_puts_long_ones_at_risk(locks: Loc
         async with server_unreachable(locks, 10):
             assert await short is LostReason.UNREACHABLE
             assert (long.state, long.remaining < 20) == ("at_risk", True)
-            with pytest.raises(ServerUnreachable, match="server_unreachable"):
+            with pytest.raises(ServerUnreachableError, match="server_unreachable"):
                 await locks.lock("new").try_acquire()
         assert (long.state, long.remaining > 20) == ("held", True)
     assert not (await locks.lock("short").inspect()).held
@@ -110,7 +110,7 @@ async def test_outage_expires_short_leases_and_puts_long_ones_at_risk(locks: Loc
 async def test_outage_ends_when_block_raises(locks: LockClient) -> None:
     async with locks.lock("n", ttl=300) as lease:
         await asyncio.sleep(0.01)  # Let the watchdog go to sleep.
-        with pytest.raises(ServerUnreachable):
+        with pytest.raises(ServerUnreachableError):
             async with server_unreachable(locks, 200):
                 await locks.lock("new").try_acquire()
         await wait_until(lambda: lease.state == "held")

@@ -9,7 +9,7 @@ from typing import Any
 import anyio.to_thread
 import pytest
 
-from aiodlock import Lease, LeaseLostError, LockClient, LockTimeout, LostReason
+from aiodlock import Lease, LeaseLostError, LockClient, LockTimeoutError, LostReason
 from aiodlock.testing import memory_client
 
 # `realtime` turns off the test suite's own virtual loop, which users do not have.
@@ -30,7 +30,7 @@ async def test_lease_expires_on_client_and_server(aiodlock_client: LockClient) -
 async def test_watchdog_extends_while_waiter_times_out(aiodlock_client: LockClient) -> None:
     async with aiodlock_client.lock("n", ttl=30) as lease:
         started = time.monotonic()
-        with pytest.raises(LockTimeout):
+        with pytest.raises(LockTimeoutError):
             await aiodlock_client.lock("n").acquire(wait_timeout=100)
         assert time.monotonic() - started == pytest.approx(100, abs=0.001)
         assert lease.is_held

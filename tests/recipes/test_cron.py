@@ -17,7 +17,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import Backoff, Lease, LockClient, NotAllowedError, WrongLockTypeError
+from aiodlock import Backoff, Lease, LockClient, PermissionDeniedError, WrongLockTypeError
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.cancellation import cancel_at_every_step
@@ -231,7 +231,7 @@ async def test_instance_that_cannot_renew_a_record_does_not_block_the_others(
 
     async def write_or_deny(records: Any, backend: Any, *args: Any, **options: Any) -> None:
         if locks._runtime is not None and backend is locks._runtime.backend:
-            raise NotAllowedError("denied", name="n")
+            raise PermissionDeniedError("denied", name="n")
         await write(records, backend, *args, **options)
 
     monkeypatch.setattr(TickRecords, "write", write_or_deny)

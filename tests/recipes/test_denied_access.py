@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import Lease, LockClient, NotAllowedError
+from aiodlock import Lease, LockClient, PermissionDeniedError
 from aiodlock.testing import LockServer, postgres_server
 from tests.support.polling import wait_until
 
@@ -76,11 +76,11 @@ async def test_denial_at_startup_is_logged_and_raised(
     account: Account, caplog: pytest.LogCaptureFixture
 ) -> None:
     await account.set_enabled(False)
-    with pytest.raises(NotAllowedError):
+    with pytest.raises(PermissionDeniedError):
         await account.locks.run("n", Lease.wait_lost, every=60)
-    with pytest.raises(NotAllowedError):
+    with pytest.raises(PermissionDeniedError):
         await account.locks.run("c", Lease.wait_lost, cron="0 0 29 2 *")
-    with pytest.raises(NotAllowedError):
+    with pytest.raises(PermissionDeniedError):
         await account.locks.partition("bots", ["a"], serve).__aenter__()
     errors = [r.getMessage().partition(":")[0] for r in caplog.records if r.levelname == "ERROR"]
     assert errors == ["Job 'n' stopped", "Job 'c' stopped", "Partitioner 'bots' stopped"]
@@ -129,7 +129,7 @@ async def test_result_and_cooldown_are_stored_after_a_denial(account: Account) -
     async def has_cooldown() -> bool:
         return ((await account.admin.lock("tick").inspect()).ttl_left or 0) > 60
 
-    async with account.locks.lock("tick", hold_at_least=3600):
+    async with account.locks.lock("tick", min_hold=3600):
         assert await account.locks.once("n", keep=60)(work)("first") == "first"
     await account.set_enabled(True)
     assert await account.admin.once("n", keep=60)(work)("second") == "first"

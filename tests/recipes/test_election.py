@@ -15,7 +15,7 @@ from aiodlock import (
     Leader,
     LeaseLostError,
     LockClient,
-    LockTimeout,
+    LockTimeoutError,
     LostReason,
     Term,
     WrongLockTypeError,
@@ -90,7 +90,7 @@ async def test_lock_and_election_with_same_name_exclude_each_other(
         assert term.is_leading
     async with others.lock("n") as lease:
         assert await locks.election("n").leader() == Leader(lease.holder, lease.fencing_token)
-        with pytest.raises(LockTimeout):
+        with pytest.raises(LockTimeoutError):
             async with locks.election("n", wait_timeout=0.05):
                 pytest.fail("elected")
 

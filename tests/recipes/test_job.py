@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import Backoff, Lease, LockClient, LockTimeout, LostReason, WrongLockTypeError
+from aiodlock import Backoff, Lease, LockClient, LockTimeoutError, LostReason, WrongLockTypeError
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.cancellation import cancel_at_every_step
@@ -458,7 +458,7 @@ async def test_shorter_interval_does_not_break_a_running_job(
 @pytest.mark.realtime  # On the virtual clock all nodes would generate the same fencing token.
 async def test_cooldown_is_broken_although_quorum_nodes_store_different_values() -> None:
     async with LockClient.quorum([f"memory://break-{n}" for n in "abc"], fencing=False) as locks:
-        async with locks.lock("job", hold_at_least=3600):
+        async with locks.lock("job", min_hold=3600):
             pass
         assert await locks.lock("job").break_lock()
         assert not (await locks.lock("job").inspect()).held
@@ -489,10 +489,10 @@ async def test_unchanged_interval_is_not_shortened_after_a_late_grant(
 async def test_cooldown_that_blocks_other_callers_is_reported(
     locks: LockClient, service: JobService, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with locks.lock("n", hold_at_least=86400):
+    async with locks.lock("n", min_hold=86400):
         pass
     with pytest.raises(
-        LockTimeout, match=r"cooldown for another 86400\.0 s\. Run `aiodlock break`"
+        LockTimeoutError, match=r"cooldown for another 86400\.0 s\. Run `aiodlock break`"
     ):
         await locks.lock("n").acquire(wait_timeout=0)
     service.start(locks)

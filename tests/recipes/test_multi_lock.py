@@ -15,7 +15,7 @@ from aiodlock import (
     Backoff,
     LeaseLostError,
     LockClient,
-    LockTimeout,
+    LockTimeoutError,
     LostReason,
     MultiLease,
     WrongLockTypeError,
@@ -53,8 +53,8 @@ async def enter_multi_lock(locks: LockClient, **options: Any) -> list[float]:
         return [lease.ttl for lease in leases.values()]
 
 
-async def assert_times_out(locks: LockClient, *names: str, wait_timeout: float) -> LockTimeout:
-    with pytest.raises(LockTimeout) as timeout:
+async def assert_times_out(locks: LockClient, *names: str, wait_timeout: float) -> LockTimeoutError:
+    with pytest.raises(LockTimeoutError) as timeout:
         async with locks.all(*names, wait_timeout=wait_timeout):
             pytest.fail("entered")
     return timeout.value
@@ -482,7 +482,7 @@ async def test_deadlock_between_separate_locks_ends_at_the_first_timeout(
             try:
                 async with locks.lock(second).acquire(wait_timeout=wait_timeout):
                     return "both"
-            except LockTimeout as error:
+            except LockTimeoutError as error:
                 return f"held by {(error.holder or '').partition(':')[0]}"
 
     async with asyncio.timeout(60):

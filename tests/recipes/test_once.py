@@ -18,7 +18,7 @@ from redis.asyncio import Redis
 from aiodlock import (
     LeaseLostError,
     LockClient,
-    LockTimeout,
+    LockTimeoutError,
     LostReason,
     NotAcquiredEvent,
     Observer,
@@ -227,7 +227,7 @@ async def test_waiting_caller_respects_wait_timeout(make_client: MakeClient) -> 
     locks, runs = make_client(), ControlledFunction(wait_timeout=0.05)
     first = asyncio.ensure_future(runs.bind(locks)())
     await wait_until(lambda: runs.count)
-    with pytest.raises(LockTimeout):
+    with pytest.raises(LockTimeoutError):
         await runs.bind(locks)()
     runs.end.set_result(1)
     assert await first == 1

@@ -13,7 +13,14 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import Backoff, Lease, LockClient, Partitioner, ServerUnreachable, WrongLockTypeError
+from aiodlock import (
+    Backoff,
+    Lease,
+    LockClient,
+    Partitioner,
+    ServerUnreachableError,
+    WrongLockTypeError,
+)
 from aiodlock.testing import LockServer, lose_lease, server_unreachable
 from tests.conftest import MakeClient
 from tests.support.cancellation import cancel_at_every_step
@@ -397,7 +404,7 @@ async def test_startup_and_permanent_errors_propagate(
         with pytest.raises(WrongLockTypeError):
             await partitioner.__aenter__()
     async with server_unreachable(locks):
-        with pytest.raises(ServerUnreachable):
+        with pytest.raises(ServerUnreachableError):
             await partitioner.__aenter__()
     partitioner = group.join(locks)
     await group.wait_for_counts(11)

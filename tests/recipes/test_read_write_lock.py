@@ -18,11 +18,11 @@ from aiodlock import (
     Lock,
     LockClient,
     LockInfo,
-    LockTimeout,
+    LockTimeoutError,
     LostReason,
     QuorumError,
     ReadLock,
-    ServerUnreachable,
+    ServerUnreachableError,
     WriteLock,
     WrongLockTypeError,
 )
@@ -307,7 +307,7 @@ async def test_downgrade_times_out_if_the_server_does_not_respond(
     async with locks.writer("x").acquire() as lease:
         proxy.black_hole()
         started_at = time.monotonic()
-        with pytest.raises(ServerUnreachable, match="downgrade"):
+        with pytest.raises(ServerUnreachableError, match="downgrade"):
             await lease.downgrade()
         assert_elapsed(started_at, 0.2)
         assert lease.is_held
@@ -561,7 +561,7 @@ async def test_writer_timeout_reports_holder_and_admits_readers_behind_it(
         writing = asyncio.create_task(other_client.writer("x").acquire(wait_timeout=0.5))
         await wait_until(queue_length_is(redis, 1))
         (reading,) = await enqueue_in_order(redis, other_client.reader("x").acquire())
-        with pytest.raises(LockTimeout) as error:
+        with pytest.raises(LockTimeoutError) as error:
             await writing
         assert error.value.holder == lease.holder
         async with asyncio.timeout(RESOLUTION_S):
@@ -959,7 +959,7 @@ async def test_reader_and_writer_validate_options_like_a_plain_lock(
     ):
         with pytest.raises(ValueError, match=next(iter(bad), "name")):
             make(locks, name, **bad)
-    for option in ("retry", "permits", "reentrant", "hold_at_least"):
+    for option in ("retry", "permits", "reentrant", "min_hold"):
         with pytest.raises(TypeError, match=option):
             make(locks, "x", **{option: 1})
     lock = make(locks, "x", ttl=7)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import Backoff, Lease, LeaseLostError, Lock, LockClient, LockTimeout, LostReason
+from aiodlock import Backoff, Lease, LeaseLostError, Lock, LockClient, LockTimeoutError, LostReason
 from tests.conftest import MakeClient
 from tests.support.holders import (
     KEY,
@@ -370,7 +370,7 @@ async def test_reentering_a_plain_lock_with_timeout_raises_lock_timeout(
 ) -> None:
     """The wait cannot hang, so it is not reported as a deadlock."""
     async with locks.lock("n", **outer):
-        with pytest.raises(LockTimeout):
+        with pytest.raises(LockTimeoutError):
             await locks.lock("n").acquire(wait_timeout=wait_timeout)
 
 

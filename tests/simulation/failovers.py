@@ -19,7 +19,7 @@ from redis.asyncio.retry import Retry
 from redis.asyncio.sentinel import Sentinel
 from redis.backoff import NoBackoff
 
-from aiodlock import LockClient, ServerUnreachable
+from aiodlock import LockClient, ServerUnreachableError
 from tests.simulation.config import SimulationConfig
 from tests.simulation.faults import FAULTS, FaultInjector, ServerNode
 from tests.simulation.network import NetworkConditions, SimulatedConnection, SimulatedNetwork
@@ -182,14 +182,14 @@ class FailoverProcess(SharedLockProcess):
             name,
             ttl=grace_s * rng.choice((0.3, 1.0, 1.0)),
             auto_extend=rng.random() < 0.8,
-            hold_at_least=0.5 if rng.random() < 0.1 else None,
+            min_hold=0.5 if rng.random() < 0.1 else None,
         )
         async with lock.acquire(wait_timeout=rng.choice((0.0, 1.0, 5.0))) as lease:
             self._begin_hold(lease, 1)
             try:
                 await asyncio.sleep(rng.choice((0.05, 1.0, grace_s)) * rng.random())
                 if rng.random() < 0.3:
-                    with suppress(ServerUnreachable):
+                    with suppress(ServerUnreachableError):
                         await lease.extend(grace_s)
                     await asyncio.sleep(grace_s * rng.random())
             finally:

@@ -130,7 +130,7 @@ class LeaseChecker:
             self.expect_cleanup(attempt.host, attempt.name, attempt.since)
         waited_s = attempt.host.now() - attempt.since_on_host
         if (
-            outcome in ("LockTimeout", "None")
+            outcome in ("LockTimeoutError", "None")
             and waited_s < (attempt.wait_timeout or 0) - _EPSILON_S
         ):
             self._scheduler.report_violation(
@@ -159,7 +159,7 @@ class LeaseChecker:
     def check_unreachable(self, attempt: AcquireAttempt) -> None:
         if self._is_healthy_since(attempt.since):
             self._scheduler.report_violation(
-                "unreachable", f"{attempt.host.name} got ServerUnreachable without a fault"
+                "unreachable", f"{attempt.host.name} got ServerUnreachableError without a fault"
             )
 
     def check_loss_delay(self, lease: LeaseRecord, deadline: float) -> None:

@@ -56,7 +56,9 @@ SUITES: Final = {
         partial(simulate, is_shared=True),
         SHARED_FAULTS,
         {
-            **{f"outcome {name}": 10 for name in ("acquired", "LockTimeout", "LeaseLostError")},
+            **{
+                f"outcome {name}": 10 for name in ("acquired", "LockTimeoutError", "LeaseLostError")
+            },
             **dict.fromkeys(("outcome cancelled", "downgraded"), 10),
             "4 holders": 1,
         },
@@ -65,7 +67,7 @@ SUITES: Final = {
         100,
         partial(simulate, is_failover=True),
         FAILOVER_FAULTS,
-        {"outcome acquired": 100, "outcome LockTimeout": 10, "restored": 10},
+        {"outcome acquired": 100, "outcome LockTimeoutError": 10, "restored": 10},
     ),
 }
 

@@ -22,10 +22,10 @@ from aiodlock import (
     LeaseLostError,
     Lock,
     LockClient,
-    LockTimeout,
+    LockTimeoutError,
     Observer,
     QuorumError,
-    ServerUnreachable,
+    ServerUnreachableError,
 )
 from tests.simulation.lease_checker import AcquireAttempt, LeaseChecker, LeaseRecord
 from tests.simulation.scheduler import SINGLE_SERVER, SimulatedHost
@@ -103,7 +103,7 @@ class LockChoice:
             retry=retry,
             on_lost="cancel" if cancels_body else "raise",
             max_hold=max_hold,
-            hold_at_least=ttl_s * (0.1 + 5 * roll) if roll < 0.1 else None,
+            min_hold=ttl_s * (0.1 + 5 * roll) if roll < 0.1 else None,
         )
         return cls(
             name,
@@ -150,11 +150,15 @@ class LockOperation:
         outcome = "done"
         try:
             await self._run_with_random_cancel(action)
-        except (LockTimeout, ServerUnreachable, TimeoutError) as error:
+        except (LockTimeoutError, ServerUnreachableError, TimeoutError) as error:
             outcome = type(error).__name__
             # Competing clients can split the vote of a quorum even without a fault.
             is_split = isinstance(error, QuorumError) and error.outcome == "undecided"
-            if isinstance(error, ServerUnreachable) and not is_split and self._attempt is not None:
+            if (
+                isinstance(error, ServerUnreachableError)
+                and not is_split
+                and self._attempt is not None
+            ):
                 self._checker.check_unreachable(self._attempt)
         except LeaseLostError as error:
             outcome = error.reason.name
@@ -261,12 +265,12 @@ class LockOperation:
     async def _extend(self, lease: Lease, ttl: float | None) -> None:
         # Save the deadline, because a reply that arrives after the lease is lost still moves it.
         self._deadline_before_extend = get_controller(lease).deadline
-        with suppress(ServerUnreachable):
+        with suppress(ServerUnreachableError):
             await lease.extend(ttl)
 
     async def _extend_late(self, lease: Lease) -> None:
         """Extend the lease from another task, racing with the release."""
-        with suppress(ServerUnreachable, LeaseLostError, RuntimeError):
+        with suppress(ServerUnreachableError, LeaseLostError, RuntimeError):
             await lease.extend()
 
     async def _use_lease(self, lease: Lease) -> None:

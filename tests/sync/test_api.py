@@ -17,7 +17,7 @@ import redis
 import redis.asyncio
 
 import aiodlock
-from aiodlock import LeaseLostError, LockEvent, LockTimeout, LostReason, Observer, sync
+from aiodlock import LeaseLostError, LockEvent, LockTimeoutError, LostReason, Observer, sync
 from aiodlock.sync import Lease, LockClient
 from aiodlock.testing import LockServer
 from tests.support.internals import background_loop
@@ -50,7 +50,7 @@ def test_lease_describes_the_acquisition(locks: LockClient) -> None:
         assert 0 < lease.remaining < 40 < lease.extend(100)
         assert lease.wait_lost(0) is None
         assert lock.try_acquire() is None
-        with pytest.raises(LockTimeout):
+        with pytest.raises(LockTimeoutError):
             lock.acquire(wait_timeout=0)
         with pytest.raises(LeaseLostError, match="time"):
             lease.check(min_left=200)
@@ -102,7 +102,7 @@ def test_shared_locks_and_multi_lock(locks: LockClient) -> None:
             ("a", "held"),
             ("b", "held"),
         ]
-    with locks.lock("b"), pytest.raises(LockTimeout), locks.all("a", "b", wait_timeout=0):
+    with locks.lock("b"), pytest.raises(LockTimeoutError), locks.all("a", "b", wait_timeout=0):
         pass
     assert locks.lock("a").acquire().release()
 

@@ -24,7 +24,7 @@ from typing import Any, Final, TypeAlias
 
 from ..._core import clock
 from ..._core.backend import has_timed_out
-from ..._core.errors import NotAllowedError, TransientError
+from ..._core.errors import PermissionDeniedError, TransientError
 from ..._core.tasks import cancel_and_wait, create_shared_task
 from ..connecting import ReplyTimeout, TlsContext, resolve_connect_timeout
 from ..resolver import AddressRotation, ServerAddress, SingleAddressRotation
@@ -114,7 +114,7 @@ class EtcdGateway:
 
         Raises:
             TransientError: The request failed, but etcd may have applied it or may apply it later.
-            NotAllowedError: etcd rejected the request. The caller must set the error's lock name.
+            PermissionDeniedError: etcd rejected the request. The caller must set the error's lock name.
         """
         await self._check_version()
         auth_header = await self._authenticate()
@@ -203,7 +203,7 @@ class EtcdGateway:
             if self._auth_header is None or self._auth_header == stale_header:
                 try:
                     self._auth_header = await self._log_in()
-                except NotAllowedError:
+                except PermissionDeniedError:
                     # If the password came from a credentials provider, it may have expired just
                     # after it was fetched. In that case, fetch a new password and retry once.
                     if self.url.credentials is None:
@@ -244,7 +244,7 @@ class EtcdGateway:
                     "; check the username and password in the URL, and make sure that the user "
                     "can write to keys that start with the LockClient's 'prefix'"
                 )
-            raise NotAllowedError(f"etcd rejected the request: {message}", name="")
+            raise PermissionDeniedError(f"etcd rejected the request: {message}", name="")
         if message.endswith("space exceeded"):
             message += "; compact and defragment etcd, then run `etcdctl alarm disarm`"
         elif code != NOT_FOUND:

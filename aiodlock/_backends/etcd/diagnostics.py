@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from ..._core.errors import NotAllowedError, TransientError
+from ..._core.errors import PermissionDeniedError, TransientError
 from ..._core.records import Diagnosis, DiagnosticResult
 from ..resolver import ServerAddress, probe_servers
 from .connection import GATEWAY_HINT, OUT_OF_RANGE, EtcdGateway, get_revision
@@ -81,7 +81,7 @@ async def _probe_member(
                 await gateway.fetch_text("/metrics"),
             )
             # Some etcd versions allow only the root user to make these requests.
-            with contextlib.suppress(NotAllowedError):
+            with contextlib.suppress(PermissionDeniedError):
                 members = (await gateway.request("cluster/member/list", {}))["members"]
                 voters = sum(not member.get("isLearner") for member in members)
                 # Read the alarms from the response to a status request. The dedicated request for

@@ -16,7 +16,7 @@ from urllib.parse import unquote, urlencode
 import asyncpg
 
 from ..._core.credentials import Credentials
-from ..._core.errors import NotAllowedError, TransientError
+from ..._core.errors import PermissionDeniedError, TransientError
 from ..connecting import connect_to_any
 from ..resolver import resolve_endpoint
 from ..urls import Endpoint
@@ -189,13 +189,13 @@ class PostgresDatabase:
         )
 
 
-def translate_error(error: BaseException, name: str) -> NotAllowedError | TransientError:
+def translate_error(error: BaseException, name: str) -> PermissionDeniedError | TransientError:
     """Convert an error from a call for lock `name` to a permanent or a transient error."""
     sqlstate = getattr(error, "sqlstate", None) or ""
     message = str(error).partition("\n")[0] or type(error).__name__
-    translated: NotAllowedError | TransientError
+    translated: PermissionDeniedError | TransientError
     if sqlstate in _MISSING_SCHEMA_SQLSTATES:
-        translated = NotAllowedError(
+        translated = PermissionDeniedError(
             "This database is not set up for locks, or aiodlock's schema is not on this role's "
             "search_path. To set it up, run `aiodlock postgres create`, or add the output of "
             f"`aiodlock postgres sql` to a migration. PostgreSQL reported: {message}",
@@ -208,7 +208,7 @@ def translate_error(error: BaseException, name: str) -> NotAllowedError | Transi
     ):
         if _SETTING_ERROR_PATTERN.search(message):
             message += "; correct this parameter or remove it from the URL"
-        translated = NotAllowedError(f"PostgreSQL rejected the request: {message}", name=name)
+        translated = PermissionDeniedError(f"PostgreSQL rejected the request: {message}", name=name)
     elif sqlstate in _HINTS:
         translated = TransientError(f"{message} ({_HINTS[sqlstate]})")
     elif isinstance(error, asyncpg.TargetServerAttributeNotMatched):
@@ -240,7 +240,9 @@ def _combine_errors(errors: Sequence[Exception]) -> Exception:
     return a `ConnectionError`, so that the failure is treated as temporary.
     """
     translated = [translate_error(error, "") for error in errors]
-    if len(errors) == 1 or all(isinstance(failure, NotAllowedError) for failure in translated):
+    if len(errors) == 1 or all(
+        isinstance(failure, PermissionDeniedError) for failure in translated
+    ):
         return errors[0]
     return ConnectionError("; ".join(dict.fromkeys(map(str, translated))))
 

@@ -31,7 +31,7 @@ from ..._core.backend import (
     Refused,
     ReleaseResult,
 )
-from ..._core.errors import LockError, NotAllowedError, TransientError
+from ..._core.errors import LockError, PermissionDeniedError, TransientError
 from ..._core.wait_status import describe_grace_period
 from .backend import RedisBackend
 from .batching import EXTEND
@@ -210,17 +210,17 @@ class GraceBackend(RedisBackend):
     def _convert_to_refusal(self, error: TransientError, name: str) -> Refused:
         """Convert the server's "grace period in progress" error to a `Refused` result.
 
-        Raise `NotAllowedError` if `error` shows that the server cannot support `failover_grace`.
+        Raise `PermissionDeniedError` if `error` shows that the server cannot support `failover_grace`.
         Raise any other error unchanged.
         """
         cause = error.__cause__
         if isinstance(cause, ClusterCrossSlotError):
-            raise NotAllowedError(
+            raise PermissionDeniedError(
                 f"Cannot acquire lock {name!r}: {CLUSTER_UNSUPPORTED_REASON}",
                 name=name,
             ) from cause
         if isinstance(cause, ResponseError) and "NOIDENTITY" in str(cause):
-            raise NotAllowedError(
+            raise PermissionDeniedError(
                 f"Cannot acquire lock {name!r} with failover_grace: the server does not report its "
                 "replication ID, so a failover would go unnoticed. Allow the Redis user to run "
                 "INFO (the ACL rule +info), and do not connect through a proxy that blocks INFO.",

@@ -186,7 +186,7 @@ async def scan_names(
 
     Raises:
         TransientError: At least half of `servers` could not be scanned.
-        NotAllowedError: A server denied the login or the command.
+        PermissionDeniedError: A server denied the login or the command.
     """
     scan = _NameScan(prefix, pattern, limit, timeout)
     node_errors: dict[str, str] = {}

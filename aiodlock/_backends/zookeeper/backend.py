@@ -32,7 +32,7 @@ from ..._core.backend import (
     SupportsQueue,
     Waiter,
 )
-from ..._core.errors import LockError, NotAllowedError, TransientError
+from ..._core.errors import LockError, PermissionDeniedError, TransientError
 from ..._core.records import Diagnosis, LockSnapshot, NameListing
 from ..connecting import TlsContext
 from ..inflight import InflightRequests, retry_request, wait_for_reply
@@ -138,7 +138,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             and cooldown_until > clock.now()
             and contender.queue is not None
         ):
-            # Users cannot request a cooldown (`hold_at_least`) on ZooKeeper, but `LockClient.run`
+            # Users cannot request a cooldown (`min_hold`) on ZooKeeper, but `LockClient.run`
             # requests one internally to delay the retry of a failed job. Keep the znode until the
             # cooldown ends, so that the lock stays unavailable.
             contender.expire_at(cooldown_until)
@@ -214,7 +214,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         session = await self._request("doctor", self._ensure_session_for_ttl(ttl_ms), timeout)
         try:
             config = await self._send_read_request("doctor", protocol.GET_CONFIG, timeout)
-        except NotAllowedError:
+        except PermissionDeniedError:
             config = None
         return Diagnosis.from_results(await diagnose(session, config))
 
@@ -254,7 +254,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
     def _build_exact_path(self, name: str) -> str:
         path = self._url.path + self._prefix + name
         if not protocol.PATH_PATTERN.fullmatch(path):
-            raise NotAllowedError(
+            raise PermissionDeniedError(
                 f"The path of lock {name!r} is {path!r}, which is not valid in ZooKeeper. "
                 f"{protocol.PATH_RULES}",
                 name=name,
@@ -263,7 +263,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         # holder's znode. For example, creating "/a/b-lock-0000000001" would make the lock at "/a"
         # appear to be held forever.
         if segment := next(filter(parse_znode, path.split("/")), None):
-            raise NotAllowedError(
+            raise PermissionDeniedError(
                 f"The path of lock {name!r} contains the segment {segment!r}. Lock holders "
                 "create znodes with names of this form, so the segment would be mistaken for a "
                 "holder of another lock. Choose a different lock name.",
@@ -291,7 +291,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             refresh = self._requests.start(self._refresh_logins())
             if await wait_for_reply(refresh, deadline - clock.now()):
                 raise TransientError(message)
-        raise NotAllowedError(message, name=name)
+        raise PermissionDeniedError(message, name=name)
 
     async def _refresh_logins(self) -> bool:
         """Fetch the credentials again. If they have changed, log in with them and return True."""

@@ -49,7 +49,7 @@ class TickRecords:
     """Reads and writes the records that show which run of a cron job was completed last.
 
     `read` and `write` take the current POSIX timestamp as `now`. If they fail, they raise
-    `ServerUnreachable`, `NotAllowedError` or `WrongLockTypeError`.
+    `ServerUnreachableError`, `PermissionDeniedError` or `WrongLockTypeError`.
 
     Raises:
         ValueError: `job_name` is too long to be part of a record's name.

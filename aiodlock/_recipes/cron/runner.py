@@ -20,7 +20,7 @@ from typing import Final
 
 from ..._core import clock, tokens
 from ..._core.backend import Refused
-from ..._core.errors import NotAllowedError, ServerUnreachable
+from ..._core.errors import PermissionDeniedError, ServerUnreachableError
 from ..._core.lease import Lease, get_controller
 from ..._core.runtime import ClientRuntime
 from ..._core.tasks import wait_shielded
@@ -137,7 +137,7 @@ class CronRunner:
                 self._takeover.begin_wait()
                 try:
                     await self._job.take_turn(self._use_lease)
-                except ServerUnreachable as error:
+                except ServerUnreachableError as error:
                     fields = {"lock_name": name}
                     _log.warning("Job %r will try again: %s", name, error, extra=fields)
                     await asyncio.sleep(_RECORD_RETRY_DELAY_S)
@@ -258,7 +258,7 @@ class CronRunner:
         give_up_at = clock.now() + max(lease.ttl, self._next_tick - time.time())
         while self._unrecorded_tick is not None:
             if (error := await self._record(lease, self._unrecorded_tick)) is not None:
-                is_temporary = isinstance(error, ServerUnreachable | NotAllowedError)
+                is_temporary = isinstance(error, ServerUnreachableError | PermissionDeniedError)
                 if not is_temporary or clock.now() >= give_up_at:
                     raise error
                 await asyncio.sleep(_RECORD_RETRY_DELAY_S)

@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from ..._core import clock
-from ..._core.errors import LeaseLostError, LockError, NotAllowedError, ServerUnreachable
+from ..._core.errors import LeaseLostError, LockError, PermissionDeniedError, ServerUnreachableError
 from ..._core.lease import Lease
 from ..._core.options import Backoff
 from ..standby import AccessDeniedBackoff
@@ -130,7 +130,7 @@ class PartitionMember:
                     await self._run_balance_loop(lease)
             except LeaseLostError:
                 pass
-            except NotAllowedError as error:
+            except PermissionDeniedError as error:
                 if not self.joined.done():
                     raise
                 await self._access_denied_backoff.wait(error)
@@ -139,9 +139,9 @@ class PartitionMember:
         while True:
             try:
                 await wait_and_clear(self._wakeup, await self._balance(lease))
-            except ServerUnreachable:
+            except ServerUnreachableError:
                 await wait_and_clear(self._wakeup, _BALANCE_INTERVAL_S)
-            except NotAllowedError as error:
+            except PermissionDeniedError as error:
                 await self._access_denied_backoff.wait(error)
 
     async def _verify_item_leases(self) -> None:
@@ -151,7 +151,7 @@ class PartitionMember:
         items' leases too. If an item's lease turns out to be lost, its `serve` call is cancelled
         immediately.
         """
-        with contextlib.suppress(ServerUnreachable):
+        with contextlib.suppress(ServerUnreachableError):
             for worker, _ in list(self._workers.values()):
                 if worker.lease is not None:
                     # Ignore a lease that has already been lost or released.

@@ -64,8 +64,8 @@ class Partitioner:
             The owner's `lease.holder`, in the form `<label>:<client id>`, or None.
 
         Raises:
-            ServerUnreachable: The server did not respond within `request_timeout`.
-            NotAllowedError: The server denied a required command.
+            ServerUnreachableError: The server did not respond within `request_timeout`.
+            PermissionDeniedError: The server denied a required command.
             WrongLockTypeError: The key holds other data or a different type of lock.
             TypeError, ValueError: `name` is invalid.
         """

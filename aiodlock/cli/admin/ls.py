@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-from aiodlock import ServerUnreachable
+from aiodlock import ServerUnreachableError
 from aiodlock._backends import get_server_address
 from aiodlock.cli.admin.formatting import (
     LOCK_TABLE_HEADER,
@@ -154,7 +154,7 @@ async def _watch(
                 await list_locks_and_partitions(admin, args.pattern, limit=args.limit),
                 "",
             )
-        except ServerUnreachable as error:
+        except ServerUnreachableError as error:
             error_message = str(error)
         elapsed = time.monotonic() - started_at
 

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
-from aiodlock import LockClient, LockError, NotAllowedError, QuorumError, WrongLockTypeError
+from aiodlock import LockClient, LockError, PermissionDeniedError, QuorumError, WrongLockTypeError
 from aiodlock._backends import get_server_address
 from aiodlock._client import get_factory
 from aiodlock._core.errors import NoMajorityError, TransientError
@@ -60,8 +60,8 @@ class AdminClient:
         """Return the current state of a lock.
 
         Raises:
-            ServerUnreachable: The server, or a majority of the nodes, did not respond.
-            NotAllowedError: The server denied the login or a command.
+            ServerUnreachableError: The server, or a majority of the nodes, did not respond.
+            PermissionDeniedError: The server denied the login or a command.
         """
         backend = get_backend(self.locks)
         with self._translate_errors(name):
@@ -76,11 +76,11 @@ class AdminClient:
         grace period cannot be read (for example, because the Redis user lacks permission).
 
         Raises:
-            ServerUnreachable: The server did not respond.
+            ServerUnreachableError: The server did not respond.
         """
         # The Redis user may be allowed to read its own locks, but not the key that stores the grace
         # period. Ignore a permission error here, so that the command can still show the locks.
-        with self._translate_errors(""), suppress(NotAllowedError, WrongLockTypeError):
+        with self._translate_errors(""), suppress(PermissionDeniedError, WrongLockTypeError):
             return await get_backend(self.locks).inspect_grace(timeout=self._timeout)
         return None
 
@@ -88,8 +88,8 @@ class AdminClient:
         """Return the state of up to `limit` locks whose names match `pattern`.
 
         Raises:
-            ServerUnreachable: The server, or a majority of the nodes, did not respond.
-            NotAllowedError: The server denied the login or a command.
+            ServerUnreachableError: The server, or a majority of the nodes, did not respond.
+            PermissionDeniedError: The server denied the login or a command.
         """
         with self._translate_errors(pattern):
             names, is_truncated, errors = await get_backend(self.locks).list_names(
@@ -152,8 +152,8 @@ async def list_locks_and_partitions(admin: AdminClient, pattern: str, *, limit: 
         limit: The maximum number of locks to return.
 
     Raises:
-        ServerUnreachable: The server, or a majority of the nodes, did not respond.
-        NotAllowedError: The server denied the login or a command.
+        ServerUnreachableError: The server, or a majority of the nodes, did not respond.
+        PermissionDeniedError: The server denied the login or a command.
     """
     listing = await admin.fetch_listing(pattern, limit)
     assignments: list[PartitionAssignment] = []

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from aiodlock import LockClient, LockError, NotAllowedError
+from aiodlock import LockClient, LockError, PermissionDeniedError
 from aiodlock._backends import create_diagnostics_factory, get_server_address
 from aiodlock._client import get_factory
 from aiodlock._core import clock
@@ -136,7 +136,7 @@ async def _diagnose(locks: LockClient, config: DiagnosticsConfig) -> Diagnosis:
         final_observation = DiagnosticResult(
             *classify_latency(await _measure_acquire_latencies(locks), config)
         )
-    except NotAllowedError as error:
+    except PermissionDeniedError as error:
         final_observation = DiagnosticResult("refused", str(error))
     except (TransientError, LockError) as error:
         final_observation = DiagnosticResult("unreachable", str(error))

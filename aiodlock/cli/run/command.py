@@ -8,7 +8,7 @@ import functools
 import signal
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from aiodlock import LockClient, LockError, LockTimeout
+from aiodlock import LockClient, LockError, LockTimeoutError
 from aiodlock._core.validation import LiteralName
 from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.options import (
@@ -195,7 +195,7 @@ def _add_lease_options(parser: argparse.ArgumentParser) -> None:
         " reached, aiodlock stops COMMAND with SIGTERM, followed by SIGKILL if necessary",
     )
     group.add_argument(
-        "--hold-at-least",
+        "--min-hold",
         type=parse_duration,
         metavar="DURATION",
         help="keep the lock unavailable for this long after acquiring it, even if COMMAND exits"
@@ -257,7 +257,7 @@ async def _run_async(command: list[str], client: LockClient, args: argparse.Name
         if _is_periodic(args):
             return await run_periodically(client, _build_periodic_job_runner(client, args), command)
         return await run_command_with_lock(client, _build_lock(client, args), command)
-    except LockTimeout as error:
+    except LockTimeoutError as error:
         log.warning("%s", error)
         return int(args.conflict_exit_code)
     except LockError as error:
@@ -291,11 +291,11 @@ def _build_periodic_job_runner(
 
     Its only remaining argument is the job function.
     """
-    incompatible = (args.wait, args.hold_at_least, args.permits)
+    incompatible = (args.wait, args.min_hold, args.permits)
     if any(option is not None for option in incompatible) or args.reader or args.writer:
         raise ValueError(
             f"{'--every' if args.cron is None else '--cron'} cannot be combined with -n, -w,"
-            " --hold-at-least, --permits, --reader or --writer"
+            " --min-hold, --permits, --reader or --writer"
         )
 
     async def noop() -> None: ...
@@ -321,8 +321,8 @@ def _build_lock(client: LockClient, args: argparse.Namespace) -> Lock:
         "max_hold": args.max_hold,
         "on_lost": "raise",
     }
-    if args.hold_at_least is not None and (args.permits is not None or args.reader or args.writer):
-        raise ValueError("--hold-at-least cannot be combined with --permits, --reader or --writer")
+    if args.min_hold is not None and (args.permits is not None or args.reader or args.writer):
+        raise ValueError("--min-hold cannot be combined with --permits, --reader or --writer")
     name = LiteralName(args.name)
     if args.permits is not None:
         return client.semaphore(name, permits=args.permits, **options)
@@ -330,7 +330,7 @@ def _build_lock(client: LockClient, args: argparse.Namespace) -> Lock:
         return client.reader(name, **options)
     if args.writer:
         return client.writer(name, **options)
-    return client.lock(name, hold_at_least=args.hold_at_least, **options)
+    return client.lock(name, min_hold=args.min_hold, **options)
 
 
 def _parse_exit_code(text: str) -> int:

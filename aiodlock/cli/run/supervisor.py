@@ -16,7 +16,7 @@ from aiodlock import (
     Lock,
     LockClient,
     LostReason,
-    ServerUnreachable,
+    ServerUnreachableError,
 )
 from aiodlock._core.errors import describe_failure
 from aiodlock._core.lease import get_controller
@@ -121,7 +121,7 @@ async def run_periodically(
 async def _acquire_unless_held_by_parent(lock: Lock) -> Lease:
     if os.environ.get(HOLDERS_ENV_VAR):
         # If the server is unreachable, skip this check and let `acquire()` handle the outage.
-        with contextlib.suppress(ServerUnreachable):
+        with contextlib.suppress(ServerUnreachableError):
             info = await lock.inspect()
             shared_holders = (entry.holder for entry in getattr(info, "holders", ()))
             check_not_held_by_parent_run(lock.name, (info.holder, *shared_holders))

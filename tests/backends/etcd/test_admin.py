@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from aiodlock import LockClient, NotAllowedError, ServerUnreachable
+from aiodlock import LockClient, PermissionDeniedError, ServerUnreachableError
 from tests.backends.etcd.harness import EtcdHarness, b64, diagnose_finding_ids
 from tests.contract.cases import has_waiters
 from tests.support.cli_runner import PROGRAM, CliRunner
@@ -42,13 +42,13 @@ async def test_tls_verifies_server_and_client_certificates(
         *("--client-cert-auth", f"--trusted-ca-file={ca}"),
     ):
         await exercise_lock(f"etcds://{address}?cacert={ca}&cert={pem}&key={pem}")
-        with pytest.raises(ServerUnreachable, match="certificate verify failed"):
+        with pytest.raises(ServerUnreachableError, match="certificate verify failed"):
             await exercise_lock(f"etcds://{address}?cert={pem}")
         monkeypatch.setenv("SSL_CERT_FILE", str(ca))
         await exercise_lock(f"etcds://{address}?cert={pem}")
         fake_dns(monkeypatch, {"etcd.test": ["127.0.0.1"], "other.test": ["127.0.0.1"]})
         await exercise_lock(f"etcds://{address.replace('127.0.0.1', 'etcd.test')}?cert={pem}")
-        with pytest.raises(ServerUnreachable, match="mismatch"):
+        with pytest.raises(ServerUnreachableError, match="mismatch"):
             await exercise_lock(f"etcds://{address.replace('127.0.0.1', 'other.test')}?cert={pem}")
 
 
@@ -95,7 +95,7 @@ async def test_user_needs_only_prefix_access_and_reauthenticates() -> None:
             (url.replace("%2F", ""), "authentication failed"),
             (url, "permission denied"),
         ]:
-            with pytest.raises(NotAllowedError, match=message) as error:
+            with pytest.raises(PermissionDeniedError, match=message) as error:
                 await exercise_lock(bad, "other:")
             assert error.value.name == "tried"
             assert "cret" not in str(error.value)
@@ -168,7 +168,7 @@ async def test_cli_ls_show_break_wait_and_run(
 
 async def test_broken_cooldowns_leave_no_etcd_leases_or_tasks(harness: EtcdHarness) -> None:
     """A cron job breaks and replaces a long cooldown at every tick."""
-    lock, sizes = (await harness.new_client()).lock("a", hold_at_least=3600), []
+    lock, sizes = (await harness.new_client()).lock("a", min_hold=3600), []
     for _ in range(4):
         async with lock:
             pass

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from aiodlock import Lease, LockClient, NotAllowedError
+from aiodlock import Lease, LockClient, PermissionDeniedError
 from aiodlock.testing import paused
 from tests.backends.etcd.harness import EtcdHarness, b64
 from tests.contract.cases import expected_value, has_waiters, new_client_pair
@@ -145,7 +145,7 @@ async def test_etcd_leases_are_reused_replaced_if_revoked_and_revoked_on_close(
 
 async def test_unsupported_operations_raise_and_keep_the_lease(harness: EtcdHarness) -> None:
     async with (await harness.new_client()).lock("a") as lease:
-        with pytest.raises(NotAllowedError, match="too large lease TTL"):
+        with pytest.raises(PermissionDeniedError, match="too large lease TTL"):
             await lease.extend(1e11)
         with pytest.raises(RuntimeError, match=r"hand_over\(\) is not supported"):
             await lease.hand_over(within=5)
@@ -272,7 +272,7 @@ async def test_watch_ends_when_nobody_waits(
 async def test_cooldown_ends_but_never_early(harness: EtcdHarness, ended_by: str) -> None:
     locks, other_locks = await new_client_pair(harness)
     started = time.monotonic()
-    await (await locks.lock("a", ttl=600, hold_at_least=2.05).acquire()).release()
+    await (await locks.lock("a", ttl=600, min_hold=2.05).acquire()).release()
     cooldowns = await harness.list_keys()
     if ended_by != "releaser":
         await locks.aclose()
@@ -291,7 +291,7 @@ async def test_cooldown_ends_but_never_early(harness: EtcdHarness, ended_by: str
 
 
 async def test_break_lock_removes_cooldown_and_foreign_key(harness: EtcdHarness) -> None:
-    lock = (await harness.new_client()).lock("a", hold_at_least=600)
+    lock = (await harness.new_client()).lock("a", min_hold=600)
     await (await lock.acquire()).release()
     await harness.request("kv/put", key=b64("aiodlock:a/forever"))
     assert await lock.break_lock()

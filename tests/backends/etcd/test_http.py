@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from aiodlock import LockClient, ServerUnreachable
+from aiodlock import LockClient, ServerUnreachableError
 from tests.support.dns import route_by_address
 from tests.support.internals import ConnectError, EtcdGateway, TransientError, parse_url
 from tests.support.servers.etcd import EtcdServer
@@ -202,7 +202,7 @@ async def test_long_connect_timeout_does_not_delay_closing(member: Member) -> No
     member.response = b""
     loop, tasks = asyncio.get_running_loop(), asyncio.all_tasks()
     async with LockClient.from_url("etcd://10.0.0.1?connect_timeout=30") as locks:
-        with pytest.raises(ServerUnreachable, match="The connection attempt timed out"):
+        with pytest.raises(ServerUnreachableError, match="The connection attempt timed out"):
             await locks.lock("a").acquire(wait_timeout=3)
         closing_at = loop.time()
     assert loop.time() - closing_at <= 4  # The last two attempts each take a request timeout.

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from aiodlock import LockClient, ServerUnreachable
+from aiodlock import LockClient, ServerUnreachableError
 from tests.support.internals import (
     FINDING_KINDS,
     _etcd_diagnostics,
@@ -56,7 +56,7 @@ async def test_connection_error_lists_all_members_and_logs_nothing(
 ) -> None:
     one, other = (f"127.0.0.1:{_find_free_port()}" for _ in range(2))
     async with LockClient.from_url(f"etcd://me:secret@{one},{other}", request_timeout=60) as locks:
-        with pytest.raises(ServerUnreachable, match=f"{one}.*{other}"):
+        with pytest.raises(ServerUnreachableError, match=f"{one}.*{other}"):
             await locks.lock("a").try_acquire()
     assert caplog.messages == []
 
@@ -84,7 +84,7 @@ async def test_non_etcd_server_raises_server_unreachable(
 
     async with LockClient.from_url(f"etcd://127.0.0.1:{virtual_loop.listen(Service)}") as locks:
         with pytest.raises(
-            ServerUnreachable,
+            ServerUnreachableError,
             match=r"invalid (HTTP )?response: |response is larger than",
         ):
             await locks.lock("a").acquire(wait_timeout=0.05)

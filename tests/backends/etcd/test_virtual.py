@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from aiodlock import Lease, LockClient, LockTimeout, ServerUnreachable
+from aiodlock import Lease, LockClient, LockTimeoutError, ServerUnreachableError
 from tests.support.dns import fake_dns, route_by_address
 from tests.support.timing import approx_s
 from tests.support.virtual.etcd import FakeEtcd, connect_without_sockets
@@ -151,7 +151,7 @@ async def test_wait_too_short_to_join_the_queue_raises_lock_timeout(fake: FakeEt
         other_locks.lock("a"),
     ):
         fake.members[0].delays["DESCEND"] = 1.5
-        with pytest.raises(LockTimeout):
+        with pytest.raises(LockTimeoutError):
             await locks.lock("a").acquire(wait_timeout=1)
 
 
@@ -160,7 +160,7 @@ async def test_error_after_a_recent_refusal_is_not_reported_as_a_busy_lock(fake:
         attempt = asyncio.ensure_future(locks.lock("a").try_acquire(wait_timeout=1))
         await asyncio.sleep(0.5)
         fake.members[0].overrides["/v3/"] = {"code": 14, "message": "etcdserver: no leader"}
-        with pytest.raises(ServerUnreachable, match="no leader"):
+        with pytest.raises(ServerUnreachableError, match="no leader"):
             await attempt
         fake.members[0].overrides.clear()
 
@@ -196,7 +196,7 @@ async def test_waiters_keep_their_keys_alive_on_a_slow_server(fake: FakeEtcd) ->
 
 async def test_releasing_client_ends_the_cooldown_on_time(fake: FakeEtcd) -> None:
     async with create_client() as locks:
-        await acquire_and_release(locks, hold_at_least=2.05)
+        await acquire_and_release(locks, min_hold=2.05)
         await asyncio.sleep(2.045)
         assert fake.keys
         await asyncio.sleep(0.01)
@@ -205,7 +205,7 @@ async def test_releasing_client_ends_the_cooldown_on_time(fake: FakeEtcd) -> Non
 
 async def test_overdue_cooldown_is_removed_after_a_long_outage(fake: FakeEtcd) -> None:
     async with create_client() as locks:
-        await acquire_and_release(locks, hold_at_least=3600)
+        await acquire_and_release(locks, min_hold=3600)
         await fake.outage(3700)
         await asyncio.sleep(2.001)
         assert not fake.keys
@@ -234,7 +234,7 @@ async def test_failed_release_is_completed_after_an_outage_longer_than_the_ttl(
     async with create_client() as locks:
         lease = await locks.lock("a").acquire()
         outage = asyncio.create_task(fake.outage(60))
-        with pytest.raises(ServerUnreachable):
+        with pytest.raises(ServerUnreachableError):
             await lease.release()
         await outage
         await asyncio.sleep(2.001)
@@ -243,7 +243,7 @@ async def test_failed_release_is_completed_after_an_outage_longer_than_the_ttl(
 
 async def test_close_stops_retrying_the_cleanup(fake: FakeEtcd) -> None:
     async with create_client() as locks:
-        await acquire_and_release(locks, hold_at_least=5)
+        await acquire_and_release(locks, min_hold=5)
         outage = asyncio.create_task(fake.outage(60))
         await asyncio.sleep(30)
         started = time.monotonic()
@@ -257,7 +257,7 @@ async def test_elections_do_not_prolong_the_cooldown_of_a_closed_client(
 ) -> None:
     started = time.monotonic()
     async with create_client() as locks:
-        await acquire_and_release(locks, hold_at_least=20)
+        await acquire_and_release(locks, min_hold=20)
     for delay in (7, 14, 19):
         asyncio.get_running_loop().call_later(delay, fake.elect_leader)
     async with create_client() as locks:
@@ -276,7 +276,7 @@ async def test_lagging_member_cannot_end_a_cooldown_early(fake: FakeEtcd) -> Non
     async with create_client() as locks:
         await acquire_and_release(locks, ttl=20)
         reusable = set(fake.leases)
-        await acquire_and_release(locks, hold_at_least=20)
+        await acquire_and_release(locks, min_hold=20)
         (key,) = fake.keys.values()
         assert key["lease"] not in reusable  # A former leader may have missed its renewal.
         fake.members[0].overrides["timetolive"] = {"header": {}, "TTL": -1}  # Not applied yet.

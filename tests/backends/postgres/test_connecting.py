@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from aiodlock import NotAllowedError, ServerUnreachable
+from aiodlock import PermissionDeniedError, ServerUnreachableError
 from aiodlock._backends.postgres.connection import PostgresDatabase
 from tests.backends.postgres.harness import PostgresHarness
 from tests.support import leaks
@@ -65,9 +65,9 @@ async def test_rejecting_host_does_not_beat_slow_primary(pg: PostgresHarness) ->
 
 async def test_denial_is_permanent_only_if_all_hosts_agree(pg: PostgresHarness) -> None:
     denying = await start_rejecting_host(pg, ACCESS_DENIED)
-    with pytest.raises(ServerUnreachable, match=f"{ACCESS_DENIED}.*{TOO_MANY_CONNECTIONS}"):
+    with pytest.raises(ServerUnreachableError, match=f"{ACCESS_DENIED}.*{TOO_MANY_CONNECTIONS}"):
         await acquire_at(pg, denying, await start_rejecting_host(pg, TOO_MANY_CONNECTIONS))
-    with pytest.raises(NotAllowedError):
+    with pytest.raises(PermissionDeniedError):
         await acquire_at(pg, denying, await start_rejecting_host(pg, ACCESS_DENIED))
 
 
@@ -79,7 +79,7 @@ class TestSeveralAddresses:
             await acquire_at(pg, f"db.test:{pg.port}")
 
     async def test_unused_address_does_not_hide_login_error(self, pg: PostgresHarness) -> None:
-        with pytest.raises(NotAllowedError, match="nobody"):
+        with pytest.raises(PermissionDeniedError, match="nobody"):
             await acquire_at(pg, f"db.test:{pg.port}", user="nobody")
 
 
@@ -104,7 +104,9 @@ async def test_read_only_error_is_not_hidden_by_last_attempt(pg: PostgresHarness
     # read-only server, closing the client waits for those tries until the request timeout.
     lock = (await pg.new_client_from_url(url, request_timeout=2)).lock("a")
     network.proxy.delay_replies(0.03)
-    with pytest.raises(ServerUnreachable, match=r"read-only transaction \(connect to the primary"):
+    with pytest.raises(
+        ServerUnreachableError, match=r"read-only transaction \(connect to the primary"
+    ):
         await lock.acquire(wait_timeout=2)
 
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from aiodlock import Lease, LeaseLostError, ServerUnreachable
+from aiodlock import Lease, LeaseLostError, ServerUnreachableError
 from aiodlock.testing import lose_lease, paused, server_unreachable
 from tests.backends.postgres.harness import PostgresHarness
 from tests.contract.cases import new_client_pair
@@ -51,7 +51,7 @@ async def test_lease_survives_server_unreachable_but_not_lose_lease(pg: Postgres
     locks = await pg.new_client()
     lease = await locks.lock("a").acquire()
     async with server_unreachable(locks, 20):
-        with pytest.raises(ServerUnreachable):
+        with pytest.raises(ServerUnreachableError):
             await locks.lock("b").try_acquire()
     assert lease.remaining > 10  # Without an extension, at most 10 s would remain.
     await lose_lease(locks, "a")

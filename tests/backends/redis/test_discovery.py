@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 from redis.asyncio import RedisCluster
 
-from aiodlock import LockClient, NotAllowedError, ServerUnreachable
+from aiodlock import LockClient, PermissionDeniedError, ServerUnreachableError
 from aiodlock.testing import LockServer, lock_server
 from tests.support.cli_runner import CliRunner, get_lock_names
 from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
@@ -91,11 +91,13 @@ async def test_error_names_the_seed_nodes(server: LockServer) -> None:
         url = make_cluster_url(broken, server)
         broken.pause()
         async with LockClient.from_url(url, request_timeout=0.2) as locks:
-            with pytest.raises(ServerUnreachable, match=f"slot map from .*{HOST}:{broken.port}"):
+            with pytest.raises(
+                ServerUnreachableError, match=f"slot map from .*{HOST}:{broken.port}"
+            ):
                 await locks.lock("a").try_acquire()
         broken.kill()
         async with LockClient.from_url(url, request_timeout=HANG_TIMEOUT_S) as locks:
-            with pytest.raises(ServerUnreachable, match=f"{HOST}:{broken.port}: ") as error:
+            with pytest.raises(ServerUnreachableError, match=f"{HOST}:{broken.port}: ") as error:
                 await locks.lock("a").try_acquire()
     assert f"{HOST}:{server.port}: This instance has cluster support disabled" in str(error.value)
 
@@ -108,7 +110,7 @@ async def test_rejected_login_is_reported_although_a_seed_node_is_silent(
         silent.pause()
         url = make_cluster_url(silent, cluster.nodes[0]).replace("://", "://nobody:wrong@")
         async with LockClient.from_url(f"{url}?socket_connect_timeout=1") as locks:
-            with pytest.raises(NotAllowedError, match="rejected the login"):
+            with pytest.raises(PermissionDeniedError, match="rejected the login"):
                 await locks.lock("a").acquire()
 
 
@@ -190,7 +192,7 @@ async def wait_for_peers(sentinel: LockServer, count: int) -> None:
 async def is_refused(locks: LockClient, *, match: str) -> bool:
     try:
         await locks.lock("b").inspect()
-    except ServerUnreachable as error:
+    except ServerUnreachableError as error:
         return bool(re.search(match, str(error)))
     return False
 

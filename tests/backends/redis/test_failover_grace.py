@@ -17,8 +17,8 @@ from redis.exceptions import ResponseError
 from aiodlock import (
     LeaseLostError,
     LockClient,
-    NotAllowedError,
-    ServerUnreachable,
+    PermissionDeniedError,
+    ServerUnreachableError,
     UnsupportedFeatureError,
     sync,
 )
@@ -45,7 +45,7 @@ def approx(seconds: float) -> Any:
 
 
 async def assert_grace_period(client: LockClient, name: str = "a") -> None:
-    with pytest.raises(ServerUnreachable, match="until its grace period"):
+    with pytest.raises(ServerUnreachableError, match="until its grace period"):
         await client.lock(name).try_acquire()
 
 
@@ -129,7 +129,7 @@ async def test_client_with_a_shorter_period_follows_the_longer_one_and_warns(
     await lose_lock(server, redis)
     await assert_grace_period(short)
     await assert_grace_period(holder)
-    with pytest.raises(ServerUnreachable, match="grace period"):
+    with pytest.raises(ServerUnreachableError, match="grace period"):
         await short.lock("a").acquire(wait_timeout=GRACE_S - 1)
     await assert_grace_period(make_client(failover_grace=2))
     await asyncio.sleep(0.1)
@@ -161,9 +161,9 @@ async def test_grace_period_is_an_error_for_every_kind_of_acquisition(
 ) -> None:
     server.replication_id += 1
     for lock in (holder.lock("a"), holder.reader("b"), holder.semaphore("c", permits=2)):
-        with pytest.raises(ServerUnreachable, match="grace period"):
+        with pytest.raises(ServerUnreachableError, match="grace period"):
             await lock.try_acquire(wait_timeout=wait_timeout)
-    with pytest.raises(ServerUnreachable, match="grace period"):
+    with pytest.raises(ServerUnreachableError, match="grace period"):
         async with holder.all("a", "d", wait_timeout=wait_timeout):
             pass
 
@@ -190,7 +190,9 @@ async def test_waiters_report_the_grace_period_and_outlast_it(
 ) -> None:
     server.replication_id = 1
     locks = make_client(failover_grace=60)
-    with pytest.raises(ServerUnreachable, match=r"for another 59\.0 s.* Likely causes .* backup"):
+    with pytest.raises(
+        ServerUnreachableError, match=r"for another 59\.0 s.* Likely causes .* backup"
+    ):
         await locks.lock("a").acquire(wait_timeout=1)
     async with locks.lock("a"):  # A wait without a timeout would give up after 30 s of an outage.
         pass
@@ -305,7 +307,7 @@ async def test_ticket_is_adopted_only_after_the_grace_period(
     lease = await holder.lock("a").acquire()
     await lose_lock(server, redis)
     ticket = await lease.hand_over(within=60)
-    with pytest.raises(ServerUnreachable, match="grace period"):
+    with pytest.raises(ServerUnreachableError, match="grace period"):
         await rival.adopt(ticket)
     await asyncio.sleep(GRACE_S)
     async with rival.adopt(ticket) as adopted:
@@ -416,7 +418,7 @@ async def test_release_before_restoring_succeeds_and_keeps_the_cooldown(
     async with holder.lock("a"):
         await lose_lock(server, redis)
     assert not await redis.exists(KEYS.lock)
-    async with holder.lock("a", hold_at_least=60):
+    async with holder.lock("a", min_hold=60):
         await lose_lock(server, redis)
     assert await redis.pttl(KEYS.lock) / 1000 == approx(60)
 
@@ -521,9 +523,9 @@ async def test_new_primary_extends_only_after_the_sentinel_window(
     async with locks.lock("a") as lease:
         deployment.announce()
         await asyncio.sleep(0.6)
-        with pytest.raises(ServerUnreachable, match=f"for another {GRACE_S + 2:.1f} s"):
+        with pytest.raises(ServerUnreachableError, match=f"for another {GRACE_S + 2:.1f} s"):
             await locks.lock("b").acquire(wait_timeout=0)
-        with pytest.raises(ServerUnreachable, match="leases cannot be extended"):
+        with pytest.raises(ServerUnreachableError, match="leases cannot be extended"):
             await lease.extend()
         await asyncio.sleep(GRACE_S + 1)
         assert await locks.lock("a").try_acquire() is None
@@ -543,7 +545,7 @@ async def test_returning_to_the_same_server_starts_a_grace_period(
         sentinel.epoch = 2
     await asyncio.sleep(0.6)
     deployment.old.resume()
-    with pytest.raises(ServerUnreachable, match="grace period"):
+    with pytest.raises(ServerUnreachableError, match="grace period"):
         await attempt
 
 
@@ -556,7 +558,7 @@ async def test_primary_is_used_only_while_a_majority_names_it(
     await (await locks.lock("a").acquire(wait_timeout=0)).release()
     deployment.sentinels[1].freeze()
     await asyncio.sleep(1.8)
-    with pytest.raises(ServerUnreachable, match="requires 2 Sentinels"):
+    with pytest.raises(ServerUnreachableError, match="requires 2 Sentinels"):
         await locks.lock("a").acquire(wait_timeout=5)
     deployment.sentinels[1].delay_s = 0.001
     await (await locks.lock("b").acquire(wait_timeout=5)).release()
@@ -576,7 +578,7 @@ async def test_majority_counts_sentinels_that_the_client_was_not_given(
 ) -> None:
     del deployment.sentinels[1:]
     async with LockClient(deployment.redis(), failover_grace=GRACE_S) as locks:
-        with pytest.raises(ServerUnreachable, match="requires 2 Sentinels") as error:
+        with pytest.raises(ServerUnreachableError, match="requires 2 Sentinels") as error:
             await locks.lock("a").acquire(wait_timeout=1)
     assert "know of 3 Sentinels, but the client lists 1. List every" in str(error.value)
 
@@ -586,7 +588,7 @@ async def test_error_gives_the_answer_of_each_sentinel(deployment: SentinelDeplo
     deployment.announce(1)
     dead.kill()
     async with LockClient(deployment.redis(), failover_grace=GRACE_S) as locks:
-        with pytest.raises(ServerUnreachable) as error:
+        with pytest.raises(ServerUnreachableError) as error:
             await locks.lock("a").acquire(wait_timeout=20)
     message = str(error.value)
     assert f"{behind.port}: 127.0.0.1:{deployment.old.port} in epoch 0" in message
@@ -599,7 +601,7 @@ async def test_sentinel_that_is_listed_twice_has_one_vote(deployment: SentinelDe
     deployment.sentinels[1] = deployment.sentinels[0]
     deployment.sentinels[2].kill()
     async with LockClient(deployment.redis(), failover_grace=GRACE_S) as locks:
-        with pytest.raises(ServerUnreachable, match="requires 2 Sentinels"):
+        with pytest.raises(ServerUnreachableError, match="requires 2 Sentinels"):
             await locks.lock("a").acquire(wait_timeout=1)
 
 
@@ -618,7 +620,7 @@ async def test_service_named_memory_has_grace_periods(
     hosts = ",".join(f"127.0.0.1:{sentinel.port}" for sentinel in deployment.sentinels)
     url = f"redis+sentinel://{hosts}/memory?sentinel_protocol=2"
     async with LockClient.from_url(url, failover_grace=GRACE_S) as locks:
-        with pytest.raises(ServerUnreachable, match="grace period"):
+        with pytest.raises(ServerUnreachableError, match="grace period"):
             await locks.lock("a").acquire(wait_timeout=0)
 
 
@@ -647,7 +649,7 @@ async def test_info_is_the_only_additional_permission(
 ) -> None:
     async with create_acl_user(server, *MINIMAL_PERMISSIONS) as user:
         async with make_client(user.url(server), failover_grace=60) as locks:
-            with pytest.raises(NotAllowedError, match=r"\+info"):
+            with pytest.raises(PermissionDeniedError, match=r"\+info"):
                 await locks.lock("a").acquire()
         await redis.execute_command("ACL", "SETUSER", user.name, "+info")  # type: ignore[no-untyped-call]
         async with make_client(user.url(server), failover_grace=60) as locks:
@@ -707,7 +709,7 @@ async def test_cluster_node_rejects_the_option_without_a_failed_cleanup(
 
         await wait_until(is_healthy)
         async with LockClient.from_url(server.url, failover_grace=5) as locks:
-            with pytest.raises(NotAllowedError, match="Redis Cluster"):
+            with pytest.raises(PermissionDeniedError, match="Redis Cluster"):
                 await locks.lock("a").acquire()
     assert "cancelling the acquisition" not in caplog.text
 

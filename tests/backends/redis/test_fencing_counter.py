@@ -12,7 +12,7 @@ import pytest
 from redis.asyncio import Redis
 from redis.crc import key_slot
 
-from aiodlock import Lease, Lock, LockClient, NotAllowedError, WrongLockTypeError
+from aiodlock import Lease, Lock, LockClient, PermissionDeniedError, WrongLockTypeError
 from aiodlock.testing import LockServer, lock_server
 from tests.support.internals import _keys
 from tests.support.polling import wait_until
@@ -202,7 +202,7 @@ async def test_user_without_access_to_counters_is_told_the_missing_rule(
         create_acl_user(server, *ORDER_RULES) as user,
         LockClient.from_url(user.url(server), request_timeout=30) as locks,
     ):
-        with pytest.raises(NotAllowedError, match=r"~aiodlock:\{\*\}:fence"):
+        with pytest.raises(PermissionDeniedError, match=r"~aiodlock:\{\*\}:fence"):
             await locks.lock("order:1").acquire()
         assert await redis.keys() == []
         await execute_command(server, "ACL", "SETUSER", user.name, "~aiodlock:{*}:fence")
@@ -229,6 +229,6 @@ async def test_denied_name_does_not_affect_allowed_names(node_count: int) -> Non
                 take_token(locks.lock("order:1")),
                 return_exceptions=True,
             )
-            assert isinstance(denied, NotAllowedError)
+            assert isinstance(denied, PermissionDeniedError)
             assert "~aiodlock:{other}*" in str(denied)
             assert isinstance(token, int)

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from aiodlock import Lease, LeaseLostError, LockClient, LostReason, ServerUnreachable
+from aiodlock import Lease, LeaseLostError, LockClient, LostReason, ServerUnreachableError
 from tests.conftest import MakeClient
 from tests.mutation.mutant import script_sha
 from tests.support.holders import warm_up
@@ -128,7 +128,7 @@ async def test_message_does_not_release_a_lock_after_failed_break_lock(
     await harness.driver.expect_granted(TOKEN_A)
     admin_client = make_client(harness.proxy.url, request_timeout=0.2)
     lost = harness.proxy.delay_requests(60.0, script_sha("release"), n=None)
-    with pytest.raises(ServerUnreachable):
+    with pytest.raises(ServerUnreachableError):
         await admin_client.lock("name").break_lock()
     assert lost.hits
     get_backend(admin_client)._wake_waiter(TOKEN_A)
@@ -157,7 +157,7 @@ async def test_delayed_acquire_after_release_does_not_take_the_lock(
         await driver.expect_granted(TOKEN_A)
     late = proxy.delay_requests(0.6, script_sha("acquire"))
     if end.startswith("timed out"):
-        with pytest.raises(ServerUnreachable):
+        with pytest.raises(ServerUnreachableError):
             await lock.acquire(wait_timeout=0.1)
     else:
         acquiring = asyncio.create_task(lock.acquire())

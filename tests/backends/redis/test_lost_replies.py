@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import Lease, LockClient, LockTimeout, ServerUnreachable
+from aiodlock import Lease, LockClient, LockTimeoutError, ServerUnreachableError
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.holders import warm_up
@@ -203,7 +203,7 @@ async def test_acquire_fails_when_all_grants_arrive_after_their_ttl(server: Lock
     """A server that is slower than the TTL yields no lease, and no keys are left behind."""
     async with open_proxied_client(server, request_timeout=2) as slow:
         slow.proxy.delay_replies(0.3, traffic.original_script_sha("acquire"))
-        with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable):
+        with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachableError):
             await slow.locks.lock("a", ttl=0.15).acquire(wait_timeout=0.8)
         assert watch.elapsed_s == pytest.approx(0.8 + 0.1, abs=RESOLUTION_S)
         await slow.locks.aclose()
@@ -255,7 +255,7 @@ async def test_try_acquire_without_any_reply_raises_and_cleans_up(
         trying = asyncio.create_task(client.locks.lock("a").try_acquire())
         await wait_until(lambda: fault.hits == 1)
         client.proxy.black_hole()
-        with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable):
+        with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachableError):
             await trying
         assert watch.elapsed_s == pytest.approx(REQUEST_TIMEOUT_S, abs=RESOLUTION_S)
         assert not await client.is_free()
@@ -487,7 +487,7 @@ async def test_script_calls_are_idempotent(server: LockServer, redis: Redis) -> 
         theirs = await locks.lock("a").acquire()
         await traffic.run_command(redis, *releasing)
         assert await is_stored_after_replay(theirs)
-        with pytest.raises(LockTimeout):
+        with pytest.raises(LockTimeoutError):
             await locks.lock("a").acquire(wait_timeout=0)
         assert await theirs.release()
         assert await leftover_keys(redis) == []
@@ -502,7 +502,7 @@ async def acquire_without_reply(case: ProxiedClient) -> None:
     case.proxy.delay_requests(
         traffic.INDEFINITE_DELAY_S, traffic.original_script_sha("release"), None
     )
-    with pytest.raises(ServerUnreachable):
+    with pytest.raises(ServerUnreachableError):
         await case.locks.lock("a", ttl=600).acquire(wait_timeout=0.2)
 
 

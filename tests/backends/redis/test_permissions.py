@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import Backoff, Lease, Lock, LockClient, NotAllowedError
+from aiodlock import Backoff, Lease, Lock, LockClient, PermissionDeniedError
 from aiodlock.testing import LockServer
 from tests.support.internals import _redis_package, get_controller
 from tests.support.polling import wait_until
@@ -44,8 +44,8 @@ async def open_acl_client(
 
 
 async def assert_denied(locks: LockClient, word: str) -> None:
-    """Assert that acquiring raises `NotAllowedError`, and that the error names `word`."""
-    with pytest.raises(NotAllowedError, match=denial_pattern(word)):
+    """Assert that acquiring raises `PermissionDeniedError`, and that the error names `word`."""
+    with pytest.raises(PermissionDeniedError, match=denial_pattern(word)):
         await locks.lock("a").acquire()
 
 
@@ -138,7 +138,7 @@ async def test_acquire_is_denied_without_any_required_permission(
     async with open_acl_client(server, *least_permissions_without(missing)) as restricted:
         word = "key" if missing.startswith("~") else rf"\b{missing[1:]}\b"
         await assert_denied(restricted, word)
-        with pytest.raises(NotAllowedError, match=denial_pattern(word)):
+        with pytest.raises(PermissionDeniedError, match=denial_pattern(word)):
             await restricted.lock("a").try_acquire()
         assert await leftover_keys(redis) == []
 
@@ -206,9 +206,9 @@ async def test_read_only_user_can_inspect(server: LockServer, locks: LockClient)
     rules = ("~aiodlock:*", "+eval", "+evalsha", "+time", "+get", "+pttl", "+zcard")
     async with open_acl_client(server, *rules) as read_only, locks.lock("a") as lease:
         assert (await read_only.lock("a").inspect()).fencing_token == lease.fencing_token
-        with pytest.raises(NotAllowedError):
+        with pytest.raises(PermissionDeniedError):
             await read_only.lock("a").break_lock()
-        with pytest.raises(NotAllowedError):
+        with pytest.raises(PermissionDeniedError):
             await read_only.lock("b").try_acquire()
         await lease.extend()
 
@@ -226,7 +226,7 @@ async def test_permission_revoked_while_holding_is_reported_on_release(
             await execute_command(server, "ACL", "SETUSER", user.name, "-del")
         assert len(traffic.logged_warnings(caplog)) == 1
         assert re.search(denial_pattern("del"), traffic.logged_warnings(caplog)[0])
-        with pytest.raises(NotAllowedError, match=denial_pattern("del")):
+        with pytest.raises(PermissionDeniedError, match=denial_pattern("del")):
             await lease.release()
         for key in ("aiodlock:{a}", "aiodlock:{b}"):
             assert 0 < await redis.pttl(key) <= TTL_S * 1000

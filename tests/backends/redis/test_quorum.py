@@ -19,9 +19,9 @@ from aiodlock import (
     Backoff,
     LeaseLostError,
     LockClient,
-    LockTimeout,
+    LockTimeoutError,
     LostReason,
-    NotAllowedError,
+    PermissionDeniedError,
     QuorumError,
     Vote,
     WrongLockTypeError,
@@ -165,7 +165,7 @@ async def test_wait_on_slow_nodes_raises_lock_timeout(
         async with locks.lock("n").acquire(wait_timeout=5):
             for proxy in nodes.proxies:
                 proxy.delay_requests(0.15, n=None)
-            with pytest.raises(LockTimeout):
+            with pytest.raises(LockTimeoutError):
                 await others.lock("n").acquire(wait_timeout=1.0)
             for proxy in nodes.proxies:
                 proxy.heal()
@@ -179,7 +179,7 @@ async def test_waiter_retries_according_to_its_backoff(
     await nodes.set_value(KEY, "another", *range(5))
     before = nodes.script_call_counts()
     retry = Backoff(initial=0.2, maximum=0.2, jitter=0)
-    with pytest.raises(LockTimeout):
+    with pytest.raises(LockTimeoutError):
         await locks.lock("n", retry=retry).acquire(wait_timeout=0.7)
     tried = [after - calls for after, calls in zip(nodes.script_call_counts(), before, strict=True)]
     assert max(tried) <= 10
@@ -299,10 +299,10 @@ async def test_quorum_error_reports_outcome_and_node_status(
         return None
 
 
-@pytest.mark.parametrize("refusal", [NotAllowedError, WrongLockTypeError])
+@pytest.mark.parametrize("refusal", [PermissionDeniedError, WrongLockTypeError])
 @pytest.mark.parametrize("count", [2, 3])
 async def test_permanent_errors_are_raised_only_for_a_majority(
-    nodes: QuorumNodes, count: int, refusal: type[NotAllowedError | WrongLockTypeError]
+    nodes: QuorumNodes, count: int, refusal: type[PermissionDeniedError | WrongLockTypeError]
 ) -> None:
     """Two or three of the five nodes deny scripts or store a list under the lock's key."""
     async with AsyncExitStack() as stack:
@@ -630,7 +630,7 @@ async def test_contenders_are_freed_with_their_acquisitions(
     """Covers leases that are released or lost, and acquires that fail or are cancelled."""
     held = await locks.lock("n").acquire(wait_timeout=5)
     assert await locks.lock("n").try_acquire() is None
-    with pytest.raises(LockTimeout):
+    with pytest.raises(LockTimeoutError):
         await locks.lock("n").acquire(wait_timeout=0.1)
     waiting = asyncio.create_task(locks.lock("n").acquire())
     await asyncio.sleep(0.05)

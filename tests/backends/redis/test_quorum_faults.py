@@ -17,9 +17,9 @@ from aiodlock import (
     LeaseLostError,
     LockClient,
     LostReason,
-    NotAllowedError,
+    PermissionDeniedError,
     QuorumError,
-    ServerUnreachable,
+    ServerUnreachableError,
 )
 from aiodlock.testing import LockServer
 from tests.mutation.mutant import script_sha
@@ -123,12 +123,12 @@ FAULTS = {
     "new password": NodeFault(
         functools.partial(change_password, old="", new="another"),
         functools.partial(change_password, old="another", new=""),
-        acquire_error=NotAllowedError,
+        acquire_error=PermissionDeniedError,
     ),
     "forbidden": NodeFault(
         make_command_action("ACL", "SETUSER", "default", "-@scripting"),
         make_command_action("ACL", "SETUSER", "default", "+@all"),
-        acquire_error=NotAllowedError,
+        acquire_error=PermissionDeniedError,
     ),
 }
 
@@ -148,8 +148,10 @@ VIRTUAL_FAULTS = {
     "slow": FAULTS["slow"],
     "black hole": FAULTS["black hole"],
     "read-only": make_script_error_fault("READONLY replica", QuorumError),
-    "new password": make_script_error_fault("NOAUTH Authentication required.", NotAllowedError),
-    "forbidden": make_script_error_fault("NOPERM no permissions", NotAllowedError),
+    "new password": make_script_error_fault(
+        "NOAUTH Authentication required.", PermissionDeniedError
+    ),
+    "forbidden": make_script_error_fault("NOPERM no permissions", PermissionDeniedError),
 }
 
 
@@ -231,7 +233,7 @@ async def test_acquire_fails_when_three_real_nodes_fail(nodes: QuorumNodes, faul
         await warm_up(locks)
         async with node_fault.on(nodes, 0, 2, 4):
             # A refusal ends even a long wait. Other faults last until the timeout.
-            wait_timeout = 30 if node_fault.acquire_error is NotAllowedError else 0.1
+            wait_timeout = 30 if node_fault.acquire_error is PermissionDeniedError else 0.1
             with pytest.raises(node_fault.acquire_error):
                 await locks.lock("m").acquire(wait_timeout=wait_timeout)
         async with locks.lock("n"):
@@ -365,7 +367,7 @@ async def test_round_without_a_majority_heals_nothing(
     value = await nodes.wait_for_lease(lease)
     await nodes.delete(KEY, 0, 1)
     nodes.proxies[2].black_hole()
-    with pytest.raises(ServerUnreachable):
+    with pytest.raises(ServerUnreachableError):
         await lease.extend()
     for _ in range(2):
         assert await nodes.get_values() == [None, None, value, value, value]
@@ -376,7 +378,7 @@ async def test_round_without_a_majority_heals_nothing(
     async def is_healed() -> bool:
         try:
             await lease.extend()
-        except ServerUnreachable:
+        except ServerUnreachableError:
             return False
         return None not in await nodes.get_values()
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from aiodlock import LockTimeout, QuorumError
+from aiodlock import LockTimeoutError, QuorumError
 from tests.mutation.mutant import script_sha
 from tests.support.servers.quorum import KEY, QuorumNodes, skew_fencing_counters, warm_up
 
@@ -46,7 +46,7 @@ async def test_vote_waits_for_the_node_that_gives_the_holder_a_majority(nodes: Q
         await split_nodes(nodes)
         await nodes.set_value(KEY, "two:c:1/1", 4)
         nodes.proxies[4].delay_replies(0.05, n=None)
-        with pytest.raises(LockTimeout, match="held by two:c"):
+        with pytest.raises(LockTimeoutError, match="held by two:c"):
             await locks.lock("n").acquire(wait_timeout=0)
 
 
@@ -61,7 +61,7 @@ async def test_break_ends_only_the_cooldown_that_it_saw(
     ):
         await warm_up(admin)
         await skew_fencing_counters(nodes)
-        async with locks.lock("n", hold_at_least=0.6):
+        async with locks.lock("n", min_hold=0.6):
             pass
         if delayed == "nothing":
             assert await admin.lock("n").break_lock()
@@ -71,7 +71,7 @@ async def test_break_ends_only_the_cooldown_that_it_saw(
             proxy.delay_requests(1.2, script_sha("release"))
         breaking = asyncio.ensure_future(admin.lock("n").break_lock())
         await asyncio.sleep(0.75)
-        async with locks.lock("n", hold_at_least=60):
+        async with locks.lock("n", min_hold=60):
             pass
         assert not await breaking
         assert None not in await nodes.get_values()

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from aiodlock import NotAllowedError, sync
+from aiodlock import PermissionDeniedError, sync
 from tests.conftest import MakeClient
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.script_check import KEYS_ERROR, check_script, refuse_script, replace_script
@@ -20,7 +20,7 @@ async def test_proxy_that_checks_scripts_fails_the_first_acquisition_at_once(
     proxy.rewrite_request = check_script
     loop = asyncio.get_running_loop()
     started_at = loop.time()
-    with pytest.raises(NotAllowedError, match=f"{KEYS_ERROR}.*script_check_enable"):
+    with pytest.raises(PermissionDeniedError, match=f"{KEYS_ERROR}.*script_check_enable"):
         await make_client(proxy.url).lock("a").acquire(wait_timeout=30)
     assert loop.time() - started_at == approx_s(0)
     assert (proxy.requests["EVAL"], proxy.requests["EVALSHA"]) == (1, 0)
@@ -40,7 +40,7 @@ async def test_other_refusals_are_quoted(
     proxy: ChaosProxy, make_client: MakeClient, error: str
 ) -> None:
     proxy.rewrite_request = lambda request: refuse_script(request, error)
-    with pytest.raises(NotAllowedError, match=error):
+    with pytest.raises(PermissionDeniedError, match=error):
         await make_client(proxy.url).lock("a").acquire(wait_timeout=30)
 
 
@@ -53,7 +53,7 @@ async def test_script_that_does_not_compile_is_not_retried(
     async with locks.lock("a"):
         pass
     proxy.rewrite_request = lambda request: replace_script(request, "not Lua")
-    with pytest.raises(NotAllowedError, match="Error compiling script"):
+    with pytest.raises(PermissionDeniedError, match="Error compiling script"):
         await locks.reader("b").acquire(wait_timeout=30)
 
 
@@ -68,7 +68,7 @@ async def test_quorum_fails_at_once_only_if_a_majority_refuses(nodes: QuorumNode
     loop = asyncio.get_running_loop()
     async with nodes.open_client() as locks:
         started_at = loop.time()
-        with pytest.raises(NotAllowedError, match=KEYS_ERROR):
+        with pytest.raises(PermissionDeniedError, match=KEYS_ERROR):
             await locks.lock("a").acquire(wait_timeout=30)
         assert loop.time() - started_at == approx_s(0)
 
@@ -80,5 +80,5 @@ async def test_blocking_client_quotes_the_refusal(proxy: ChaosProxy) -> None:
             locks.lock("a").acquire(wait_timeout=30)
 
     proxy.rewrite_request = check_script
-    with pytest.raises(NotAllowedError, match=KEYS_ERROR):
+    with pytest.raises(PermissionDeniedError, match=KEYS_ERROR):
         await asyncio.to_thread(acquire)

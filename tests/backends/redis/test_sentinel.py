@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import LeaseLostError, LockClient, LostReason, ServerUnreachable
+from aiodlock import LeaseLostError, LockClient, LostReason, ServerUnreachableError
 from aiodlock.fencing import RedisFence
 from tests.support.internals import _keys
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
@@ -64,7 +64,7 @@ async def test_credential_provider_error_raises_server_unreachable(
     provider = redis_servers.FlakyCredentialProvider()
     async with deployment.client(credential_provider=provider) as redis, LockClient(redis) as locks:
         provider.is_unavailable = True
-        with pytest.raises(ServerUnreachable, match="no token"):
+        with pytest.raises(ServerUnreachableError, match="no token"):
             await locks.lock("a").try_acquire()
         provider.is_unavailable = False
         async with locks.lock("a"):
@@ -101,7 +101,7 @@ async def test_replicated_lease_survives_failover(deployment: SentinelDeployment
             await extend_with_retry(lease)
 
             async def reaches_new_primary() -> bool:
-                with suppress(ServerUnreachable):
+                with suppress(ServerUnreachableError):
                     await lease.extend(120)
                 return bool(
                     await execute_command(await deployment.get_master(), "PTTL", KEY) > 60_000
@@ -197,7 +197,7 @@ async def test_unknown_service_name_is_reported_in_the_error(
         deployment.client("no such service") as redis,
         LockClient(redis, request_timeout=30) as locks,
     ):
-        with pytest.raises(ServerUnreachable, match="no such service") as error:
+        with pytest.raises(ServerUnreachableError, match="no such service") as error:
             await locks.lock("a").try_acquire()
         assert "MasterNotFound" in type(error.value.__cause__).__name__
 

@@ -13,7 +13,7 @@ from redis.asyncio import Redis
 from redis.asyncio.sentinel import Sentinel
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from aiodlock import LeaseLostError, LockClient, ServerUnreachable
+from aiodlock import LeaseLostError, LockClient, ServerUnreachableError
 from aiodlock.fencing import RedisFence
 from tests.support import leaks
 from tests.support.holders import has_subscription
@@ -204,7 +204,7 @@ async def test_continually_blocked_loop_locks_and_follows_failover(
         assert lease.is_held
         deployment.announce()
         await asyncio.sleep(FAILOVER_TIMEOUT_S)
-        with pytest.raises((LeaseLostError, ServerUnreachable)):
+        with pytest.raises((LeaseLostError, ServerUnreachableError)):
             await lease.extend()
     finally:
         blocking.cancel()
@@ -233,7 +233,7 @@ async def test_late_extension_on_separate_connection_is_rejected(
         traffic.stall_replies(
             proxy, "acquire"
         )  # From now on, requests bypass the shared connection.
-        with pytest.raises(ServerUnreachable):
+        with pytest.raises(ServerUnreachableError):
             await locks.lock("other").acquire(wait_timeout=0.1)
         delay = proxy.delay_replies(FAILOVER_TIMEOUT_S, traffic.original_script_sha("extend"))
         deployment.announce()
@@ -312,7 +312,7 @@ async def test_sentinel_subclass_can_translate_addresses(deployment: SentinelDep
 
 async def test_min_other_sentinels_is_respected(deployment: SentinelDeployment) -> None:
     locks = await deployment.locks(min_other_sentinels=3)
-    with pytest.raises(ServerUnreachable, match="no Sentinel reported a primary"):
+    with pytest.raises(ServerUnreachableError, match="no Sentinel reported a primary"):
         await locks.lock("n").try_acquire()
 
 

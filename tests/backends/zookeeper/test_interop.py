@@ -18,7 +18,7 @@ from kazoo.exceptions import LockTimeout as KazooLockTimeout
 from kazoo.exceptions import NoAuthError
 from kazoo.security import OPEN_ACL_UNSAFE
 
-from aiodlock import LeaseLostError, LockClient, LockTimeout, NotAllowedError
+from aiodlock import LeaseLostError, LockClient, LockTimeoutError, PermissionDeniedError
 from tests.backends.zookeeper.harness import ZooKeeperHarness
 from tests.contract.cases import has_waiters
 from tests.support.cli_runner import CliRunner
@@ -114,7 +114,7 @@ async def check_mutual_exclusion(locks: LockClient, foreign: ForeignLock) -> Non
         assert not await foreign.acquire(0.1)
     assert await foreign.acquire(HANG_TIMEOUT_S)
     assert await lock.try_acquire() is None
-    with pytest.raises(LockTimeout):
+    with pytest.raises(LockTimeoutError):
         await lock.acquire(wait_timeout=0.1)
     assert await foreign.release()
 
@@ -250,12 +250,12 @@ async def test_cli_lists_shows_and_breaks_foreign_holders(
 @pytest.mark.parametrize("name", ["a/", "/a", "../a", "a\0", "🔒"])
 async def test_name_that_makes_an_invalid_path_is_rejected(locks: LockClient, name: str) -> None:
     for call in (locks.lock(name).acquire, locks.lock(name).inspect):
-        with pytest.raises(NotAllowedError, match="not valid in ZooKeeper"):
+        with pytest.raises(PermissionDeniedError, match="not valid in ZooKeeper"):
             await call()
 
 
 async def test_nested_lock_is_not_mistaken_for_a_holder(locks: LockClient) -> None:
     async with locks.lock("jobs/db-lock-1"):
         assert not (await locks.lock("jobs").inspect()).held
-    with pytest.raises(NotAllowedError, match="mistaken for a holder"):
+    with pytest.raises(PermissionDeniedError, match="mistaken for a holder"):
         await locks.lock("jobs/db-lock-1700000000/a").acquire()

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from aiodlock import Lease, LockClient, ServerUnreachable
+from aiodlock import Lease, LockClient, ServerUnreachableError
 from tests.support.virtual.loop import VirtualLoop
 
 URL = "zookeeper://me:secret@127.0.0.1"
@@ -32,7 +32,7 @@ def test_invalid_path_is_rejected(path: str) -> None:
         lambda locks: locks.partition("a"),
         lambda locks: locks.once("a", keep=1),
         lambda locks: locks.adopt("a"),
-        lambda locks: locks.lock("a", hold_at_least=1),
+        lambda locks: locks.lock("a", min_hold=1),
         lambda locks: locks.run("a", fail_if_called, every=1),
     ],
 )
@@ -56,6 +56,8 @@ async def test_non_zookeeper_server_is_reported_without_the_password(
 
     port = virtual_loop.listen(Stranger)
     async with LockClient.from_url(f"{URL}:{port}") as locks:
-        with pytest.raises(ServerUnreachable, match=f"{port}: .* not a valid ZooKeeper") as error:
+        with pytest.raises(
+            ServerUnreachableError, match=f"{port}: .* not a valid ZooKeeper"
+        ) as error:
             await locks.lock("a").acquire(wait_timeout=0.5)
     assert "secret" not in str(error.value)

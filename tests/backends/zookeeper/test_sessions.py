@@ -20,8 +20,8 @@ from aiodlock import (
     LeaseLostError,
     LockClient,
     LostReason,
-    NotAllowedError,
-    ServerUnreachable,
+    PermissionDeniedError,
+    ServerUnreachableError,
 )
 from aiodlock.testing import server_unreachable
 from tests.backends.zookeeper.harness import ZooKeeperHarness
@@ -71,7 +71,7 @@ def block_event_loop(seconds: float) -> None:
 async def test_too_long_ttl_is_rejected_with_the_server_maximum(harness: ZooKeeperHarness) -> None:
     locks, network = await harness.new_proxied_client()
     for ttl in (1e12, 30.001, 60):
-        with pytest.raises(NotAllowedError, match="'ttl' must be at most 30 s") as error:
+        with pytest.raises(PermissionDeniedError, match="'ttl' must be at most 30 s") as error:
             await acquire_and_release(locks, ttl=ttl)
         assert error.value.name == "a"
     await acquire_and_release(locks, ttl=30)
@@ -84,7 +84,7 @@ async def test_extension_never_shortens_the_lease_or_exceeds_the_session(
     locks, started = await harness.new_client(), time.monotonic()
     async with locks.lock("a", ttl=10, auto_extend=False) as lease:
         assert await lease.extend(0.01) > 0.01
-        with pytest.raises(NotAllowedError, match="at most 10 s"):
+        with pytest.raises(PermissionDeniedError, match="at most 10 s"):
             await lease.extend(60)
         assert (
             9.8 - (time.monotonic() - started)
@@ -316,7 +316,7 @@ async def test_delete_is_retried_until_the_server_confirms_it() -> None:
             locks, network = await harness.new_proxied_client(ttl=TTL_S, request_timeout=0.5)
             lease = await locks.lock("a").acquire()
             network.black_hole()
-            with pytest.raises(ServerUnreachable):
+            with pytest.raises(ServerUnreachableError):
                 await lease.release()
             await asyncio.sleep(2)
             assert await harness.get_value("a") == expected_value(lease)
@@ -436,7 +436,7 @@ async def test_znodes_are_inaccessible_to_other_users(
             lock.break_lock,
             theirs.lock("b").acquire,
         ):
-            with pytest.raises(NotAllowedError, match="another user") as error:
+            with pytest.raises(PermissionDeniedError, match="another user") as error:
                 await call()
             assert "secret" not in str(error.value)
         assert await lease.extend() > 20

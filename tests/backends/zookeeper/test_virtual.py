@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from aiodlock import LockClient, NotAllowedError
+from aiodlock import LockClient, PermissionDeniedError
 from tests.support.cli_runner import queued_waiter
 from tests.support.dns import fake_dns, route_by_address
 from tests.support.internals import _zk_lock_queue, _zk_protocol
@@ -122,7 +122,7 @@ async def test_refusal_by_one_server_is_not_permanent(fake: FakeEnsemble, hosts:
 async def test_refusal_by_every_server_is_permanent(fake: FakeEnsemble) -> None:
     fake.errors = dict.fromkeys((A, B), SASL_REQUIRED)
     async with create_client(f"{A},{B}") as locks:
-        with pytest.raises(NotAllowedError, match="SASL"):
+        with pytest.raises(PermissionDeniedError, match="SASL"):
             await locks.lock("a").acquire()
 
 

@@ -10,7 +10,7 @@ import asyncio
 import json
 import time
 
-from aiodlock import LeaseLostError, LockClient, LockInfo, LockTimeout
+from aiodlock import LeaseLostError, LockClient, LockInfo, LockTimeoutError
 from tests.support.polling import wait_until
 
 TTL_S = 6.0
@@ -31,7 +31,7 @@ async def run_lifecycle(url: str) -> dict[str, object]:
             results["second"] = await other_client.lock("life").try_acquire()
             try:
                 await other_client.lock("life").acquire(wait_timeout=0)
-            except LockTimeout as timeout:
+            except LockTimeoutError as timeout:
                 results["timeout names holder"] = timeout.holder == lease.holder
             waiting = asyncio.create_task(other_client.lock("life").acquire())
             cancelled = asyncio.create_task(other_client.lock("life").acquire())

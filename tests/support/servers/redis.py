@@ -25,7 +25,7 @@ from redis.crc import key_slot
 from redis.credentials import CredentialProvider
 from redis.exceptions import RedisError
 
-from aiodlock import Lease, LockClient, ServerUnreachable
+from aiodlock import Lease, LockClient, ServerUnreachableError
 from aiodlock.testing import LockServer, lock_server
 from tests.support.internals import (
     NO_DRIVER_INFO_OPTIONS,
@@ -132,7 +132,7 @@ async def extend_with_retry(lease: Lease) -> None:
     while True:
         try:
             assert await lease.extend() > lease.ttl * 0.9
-        except ServerUnreachable:
+        except ServerUnreachableError:
             assert lease.is_held
         else:
             return

@@ -117,7 +117,7 @@ class ScriptExecutor:
 
         Raises:
             TransientError: No usable reply arrived in time. The script may still have run.
-            NotAllowedError: The server rejected the login or denied a required command.
+            PermissionDeniedError: The server rejected the login or denied a required command.
             WrongLockTypeError: The key holds other data or a different type of lock.
         """
         deadline, errors, sent_at = self._loop.time() + timeout, None, 0.0

@@ -27,7 +27,7 @@ from redis.exceptions import (
 from redis.exceptions import ConnectionError as RedisConnectionError
 
 from ...._core.backend import make_wrong_type_error
-from ...._core.errors import LockError, NotAllowedError, TransientError, WrongLockTypeError
+from ...._core.errors import LockError, PermissionDeniedError, TransientError, WrongLockTypeError
 from ...._core.tasks import get_running_loop_or_none
 from ...connecting import get_file_versions
 from ...urls import add_tls_hint
@@ -494,21 +494,21 @@ def translate_error(error: BaseException, name: str, key: str = "") -> LockError
             name=name,
         )
     if is_script_refused(error):
-        return NotAllowedError(
+        return PermissionDeniedError(
             f"Redis refused a Lua script that lock {name!r} needs: {message}. If a proxy checks "
             "scripts, turn off that check (on Alibaba Cloud, set script_check_enable to 0).",
             name=name,
         )
     if key and is_key_denied(error):
         prefix = key.partition("{")[0]
-        return NotAllowedError(
+        return PermissionDeniedError(
             f"Redis denied access: {message.rstrip('.')}. To use lock {name!r}, grant the Redis "
             f"user these ACL rules: ~{escape_glob(key)}* for the lock's keys and "
             f"~{build_counter_pattern(prefix)} for the fencing counters, which all locks share.",
             name=name,
         )
     if isinstance(error, ResponseError) and _SENTINEL_ERROR_PATTERN.search(message):
-        return NotAllowedError(
+        return PermissionDeniedError(
             f"Redis rejected a command: {message}. If this server is a Sentinel, use a URL such as "
             "redis+sentinel://a:26379,b:26379/mymaster/0. Otherwise, check whether the command "
             "has been disabled or renamed on the server.",
@@ -517,14 +517,14 @@ def translate_error(error: BaseException, name: str, key: str = "") -> LockError
     if isinstance(error, AuthenticationError) or (
         isinstance(error, ResponseError) and _LOGIN_ERROR_PATTERN.search(message)
     ):
-        return NotAllowedError(
+        return PermissionDeniedError(
             f"Redis rejected the login: {_describe_login_error(message)}", name=name
         )
     if isinstance(error, AUTH_ERRORS) or (
         isinstance(error, ResponseError) and _DENIED_PATTERN.search(message)
     ):
         problem = "rejected a command" if "unknown command" in message else "denied access"
-        return NotAllowedError(
+        return PermissionDeniedError(
             f"Redis {problem}: {message} (check ACLs, disabled commands and any proxy)", name=name
         )
     if "WRONGTYPE" in message:

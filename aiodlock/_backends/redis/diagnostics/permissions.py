@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from redis.exceptions import MovedError, RedisError, ResponseError
 
 from ...._core import tokens
-from ...._core.errors import NotAllowedError
+from ...._core.errors import PermissionDeniedError
 from ..connection.protocol import (
     LuaScript,
     compute_sha1,
@@ -110,7 +110,7 @@ async def _pick_probe_keys(probe: ProbeConnection) -> tuple[LockKeys, bool]:
 def _is_denied(error: Exception) -> bool:
     """Return whether `error` is caused by a missing permission."""
     is_unsupported = is_script_refused(error) or "unknown command" in str(error)
-    return isinstance(translate_error(error, ""), NotAllowedError) and not is_unsupported
+    return isinstance(translate_error(error, ""), PermissionDeniedError) and not is_unsupported
 
 
 def _find_denied_rules(

@@ -44,7 +44,7 @@ from ...._core.backend import (
 from ...._core.errors import (
     LockError,
     NoMajorityError,
-    NotAllowedError,
+    PermissionDeniedError,
     TransientError,
     WrongLockTypeError,
 )
@@ -579,7 +579,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         error (access denied or wrong lock type) occurred on enough nodes to prevent a majority,
         return that error instead.
         """
-        for error_class in (NotAllowedError, WrongLockTypeError):
+        for error_class in (PermissionDeniedError, WrongLockTypeError):
             errors = [error for error in round_.errors.values() if isinstance(error, error_class)]
             if len(errors) >= round_.tally.blocking_count:
                 return copy_error(errors[0], errors[0].name)

@@ -12,7 +12,7 @@ from redis.exceptions import ResponseError
 from ...._core import clock
 from ...._core.backend import Acquisition, ReleaseResult
 from ...._core.cleanup import Cleanup
-from ...._core.errors import LockError, NotAllowedError, TransientError, WrongLockTypeError
+from ...._core.errors import LockError, PermissionDeniedError, TransientError, WrongLockTypeError
 from ...._core.tasks import BackgroundTasks
 from ..commands import noop
 from ..connection.executor import ScriptExecutor
@@ -94,7 +94,7 @@ class QuorumNode:
     @property
     def skip_reason(self) -> LockError | TransientError:
         """The error to report for this node when it is skipped in a vote."""
-        if isinstance(self._last_error, NotAllowedError):
+        if isinstance(self._last_error, PermissionDeniedError):
             return self._last_error
         return TransientError(f"skipped ({self._last_error})")
 
