@@ -12,6 +12,7 @@ from ._core.errors import (
     PermissionDeniedError,
     QuorumError,
     ServerUnreachableError,
+    StaleFenceError,
     UnsupportedFeatureError,
     WrongLockTypeError,
 )
@@ -30,10 +31,10 @@ from ._core.lock import AcquireContextManager, Lock
 from ._core.options import UNSET, Backoff, LockOptions, Unset
 from ._core.state import LeaseState
 from ._core.tokens import Access
-from ._recipes.election import Election, Leader, Term
+from ._recipes.election import Election
 from ._recipes.multi_lock import MultiLease, MultiLock
 from ._recipes.partition.partitioner import Partitioner
-from ._recipes.shared_lock import ReadLock, Semaphore, WriteLock
+from ._recipes.shared_lock import Semaphore
 from ._recipes.threads import run_in_thread
 
 __all__ = [
@@ -44,7 +45,6 @@ __all__ = [
     "Election",
     "Holder",
     "JobFailedEvent",
-    "Leader",
     "Lease",
     "LeaseLostError",
     "LeaseState",
@@ -66,14 +66,12 @@ __all__ = [
     "Partitioner",
     "PermissionDeniedError",
     "QuorumError",
-    "ReadLock",
     "Semaphore",
     "ServerUnreachableError",
-    "Term",
+    "StaleFenceError",
     "Unset",
     "UnsupportedFeatureError",
     "Vote",
-    "WriteLock",
     "WrongLockTypeError",
     "run_in_thread",
 ]

@@ -48,19 +48,23 @@ class ClientLifecycle:
         prefix: str,
         label: str | None,
         request_timeout: float,
-        max_stall: float | None,
     ) -> None:
         self._factory = factory
         self._dispatcher = dispatcher
         self._prefix = prefix
         self._label = label
         self._request_timeout = request_timeout
-        self._max_stall = max_stall
+        self._max_stall: float | None = None
         self.runtime: ClientRuntime | None = None
         self.is_closed = False
         self._is_in_block = False
         self._close_task: asyncio.Task[None] | None = None
         _lifecycles.add(self)
+
+    def enable_stall_guard(self, max_stall: float) -> None:
+        """Set `max_stall`, or raise `UnsupportedFeatureError` if the backend lacks it."""
+        self._factory.copy_for_stall_guard()  # Only checks for support. The copy is not used.
+        self._max_stall = max_stall
 
     def get_or_create_runtime(self) -> ClientRuntime:
         """Return the runtime for the running event loop, creating it on first use.

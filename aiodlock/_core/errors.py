@@ -83,8 +83,8 @@ class LockTimeoutError(LockError, TimeoutError):
     Attributes:
         holder: The holder's `<label>:<client id>`, or the stored value if another library holds
             the lock. None if the wait timed out before the server was asked about this lock, which
-            can happen in `LockClient.all` or during a burst of acquisitions. The lock may then be
-            free.
+            can happen in `LockClient.multi_lock` or during a burst of acquisitions. The lock may
+            then be free.
         ttl_left: Seconds until the holder's lease expires. None if the lease has no TTL.
         waiters: The number of waiters, including this caller if it joined the queue.
     """
@@ -190,7 +190,7 @@ class NoMajorityError(TransientError):
         return error
 
 
-class CachedResultFound(Exception):
+class CachedResultFound(Exception):  # noqa: N818 - a signal, not an error
     """Raised internally when `once()` finds a cached result instead of acquiring the lock."""
 
     def __init__(self, text: str) -> None:
@@ -222,6 +222,31 @@ class LeaseLostError(LockError):
         self.reason = reason
 
 
+class StaleFenceError(LockError):
+    """A fence rejected an operation because of the caller's fencing token.
+
+    Attributes:
+        fencing_token: The token that was rejected.
+        stored_token: The token that the fence contains, or None if the fence was never claimed.
+            If it is greater than `fencing_token`, a newer holder has claimed the fence. If the two
+            are equal, this lease has already claimed the fence and cannot claim it again. If it is
+            smaller or None, this lease never claimed the fence, or its claim was rolled back.
+    """
+
+    def __init__(
+        self,
+        message: str = "",
+        *,
+        name: str = "",
+        fencing_token: int = 0,
+        stored_token: int | None = None,
+    ) -> None:
+        message = message or _format_stale_fence_message(name, fencing_token, stored_token)
+        super().__init__(message, name=name)
+        self.fencing_token = fencing_token
+        self.stored_token = stored_token
+
+
 def make_lease_lost_error(
     name: str, fencing_token: int | None, reason: LostReason, failure: Exception | None
 ) -> LeaseLostError:
@@ -250,3 +275,22 @@ def _format_loss_message(name: str, fencing_token: int | None, reason: LostReaso
     else:
         summary = f"Lost the lease on {name!r}{token_text}"
     return f"{summary}: {LOST_REASON_MESSAGES[reason]}"
+
+
+def _format_stale_fence_message(name: str, token: int, stored: int | None) -> str:
+    if stored is None:
+        return f"Fence {name!r} has not been claimed; call claim() with fencing token {token} first"
+    if stored == token:
+        return (
+            f"Fence {name!r} was already claimed with fencing token {token}; "
+            "call claim() only once per lease"
+        )
+    if stored < token:
+        return (
+            f"Fence {name!r} was last claimed with the older token {stored}; "
+            f"call claim() with fencing token {token} first"
+        )
+    return (
+        f"Fencing token {token} for {name!r} is stale: "
+        f"a newer holder has claimed the fence with token {stored}"
+    )

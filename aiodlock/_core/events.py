@@ -14,10 +14,9 @@ from typing import Final, Literal, cast
 from . import clock, tokens
 from .errors import CachedResultFound, LockTimeoutError, LostReason, ServerUnreachableError
 from .tasks import get_running_loop_or_none
-from .tokens import Access
 from .validation import describe_value
 
-LockKind = Literal["lock", "reader", "writer", "semaphore"]
+LockKind = Literal["lock", "read", "write", "semaphore"]
 Outcome = Literal["timeout", "unreachable", "cancelled", "closed", "cached", "error"]
 
 
@@ -28,7 +27,7 @@ class LockEvent:
     Args:
         acquisition: An ID shared by all events of the acquisition. Unique within the process.
         name: The name of the lock.
-        kind: The type of lock: "lock", "reader", "writer" or "semaphore".
+        kind: The type of lock: "lock", "read", "write" or "semaphore".
         holder: This client's `<label>:<client id>`.
         fencing_token: The lease's fencing token. None before the lock is acquired, and for Redlock
             with `fencing=False`.
@@ -81,7 +80,7 @@ class LostEvent(LockEvent):
 
 @dataclass(frozen=True, slots=True)
 class JobFailedEvent(LockEvent):
-    """A `LockClient.run` job failed while its lease was still held.
+    """A `LockClient.run_job` job failed while its lease was still held.
 
     Args:
         error: The exception that the job raised, or a `TimeoutError` if it exceeded `max_hold`.
@@ -101,9 +100,9 @@ class Observer:
     `acquired` come any number of `extended` and `at_risk` events, and finally `released` or `lost`.
     Reentering a reentrant lock emits no events.
 
-    `LockClient.all` emits this sequence for each of its locks, and `LockClient.run` emits it for
-    each run of the job. A cron job also emits the sequence when it acquires the lock only to check
-    whether a run is due.
+    `LockClient.multi_lock` emits this sequence for each of its locks, and `LockClient.run_job`
+    emits it for each run of the job. A cron job also emits the sequence when it acquires the lock
+    only to check whether a run is due.
 
     The methods are called synchronously in the event loop, so they must not block. `waiting`,
     `acquired` and `not_acquired` run in the acquiring task and see its context variables. The other
@@ -134,7 +133,7 @@ class Observer:
         """
 
     def job_failed(self, event: JobFailedEvent) -> None:
-        """Called when a job of `LockClient.run` fails, before its lease is released."""
+        """Called when a job of `LockClient.run_job` fails, before its lease is released."""
 
     def lost(self, event: LostEvent) -> None:
         """Called when the lease is lost."""
@@ -170,13 +169,6 @@ def validate_observers(value: object) -> tuple[Observer, ...]:
 
 _log = logging.getLogger("aiodlock")
 
-_LOCK_KIND_BY_ACCESS: Final[dict[Access | None, LockKind]] = {
-    None: "lock",
-    "reading": "reader",
-    "writing": "writer",
-    "permit": "semaphore",
-}
-
 _acquisition_ids: Final = itertools.count(1)
 
 
@@ -200,9 +192,9 @@ class EventDispatcher:
         """
         if not self._observers and not _log.isEnabledFor(logging.DEBUG):
             return None
-        return AcquisitionTracker(
-            self, name, _LOCK_KIND_BY_ACCESS[tokens.parse_access_mode(token_suffix)], holder
-        )
+        access = tokens.parse_access_mode(token_suffix)
+        kind: LockKind = "semaphore" if access == "permit" else access or "lock"
+        return AcquisitionTracker(self, name, kind, holder)
 
     def emit(self, method: str, event: LockEvent) -> None:
         """Log an event and pass it to each observer. Log and suppress any error in an observer."""

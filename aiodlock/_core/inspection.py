@@ -43,7 +43,7 @@ class Holder:
             a TTL.
         fencing_token: The lease's fencing token. None for Redlock with `fencing=False`, or if
             another library holds the lock.
-        access: "reading" for a read lock, "writing" for a write lock, "permit" for a semaphore, or
+        access: "read" for a read lock, "write" for a write lock, "permit" for a semaphore, or
             None for an ordinary exclusive lock.
     """
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import math
 import numbers
+import random
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final, Literal, NamedTuple, TypedDict
@@ -80,19 +81,17 @@ class Backoff:
         if not 0 <= self.jitter <= 1:
             raise ValueError(f"Backoff.jitter must be between 0 and 1; got {self.jitter!r}")
 
-    def pause(self, k: int, chance: float) -> float:
-        """Return the delay in seconds before retry `k`, counting from 0.
-
-        `chance` is a random number in [0, 1) that determines the jitter.
-        """
-        try:
-            max_delay = min(self.maximum, self.initial * self.factor**k)
-        except OverflowError:
-            max_delay = self.maximum
-        return max_delay * (1 - self.jitter * chance)
-
 
 DEFAULT_BACKOFF: Final = Backoff()
+
+
+def compute_delay(backoff: Backoff, k: int) -> float:
+    """Return the delay in seconds before retry `k`, counting from 0, with random jitter."""
+    try:
+        max_delay = min(backoff.maximum, backoff.initial * backoff.factor**k)
+    except OverflowError:
+        max_delay = backoff.maximum
+    return max_delay * (1 - backoff.jitter * random.random())
 
 
 class BaseLockOptions(TypedDict, total=False):
@@ -106,7 +105,7 @@ class BaseLockOptions(TypedDict, total=False):
 
 
 class CommonLockOptions(BaseLockOptions, total=False):
-    """The options common to `LockClient.lock`, `reader`, `writer`, `semaphore` and `once`."""
+    """The options common to `lock`, `read_lock`, `write_lock`, `semaphore` and `once`."""
 
     on_lost: Literal["cancel", "raise"]
 
@@ -131,9 +130,9 @@ class ResolvedOptions(NamedTuple):
     min_hold: float | None = None
     # The default of `try_acquire`: the lock's own `wait_timeout`, but never the client's.
     try_wait_timeout: float | None = 0.0
-    # True for the locks of `LockClient.run` and `LockClient.partition`. It is normal to wait a long
-    # time for these locks, so a waiter does not log the long-wait warning. It also keeps waiting
-    # during a server outage.
+    # True for the locks of `LockClient.run_job` and `LockClient.partitioner`. It is normal to wait
+    # a long time for these locks, so a waiter does not log the long-wait warning. It also keeps
+    # waiting during a server outage.
     is_standby: bool = False
 
 

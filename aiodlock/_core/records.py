@@ -53,7 +53,7 @@ class HolderRecord(NamedTuple):
         parsed = parse_lock_value(value)
         if parsed is None:
             return cls(value, ttl_left, None, None)
-        access = "reading" if is_downgraded else parse_access_mode(parsed.owner_token)
+        access = "read" if is_downgraded else parse_access_mode(parsed.owner_token)
         age_us = now_us - parsed.fencing_token
         held_for = age_us / 1e6 if age_us >= 0 and parsed.fencing_token else None
         return cls(value, ttl_left, parsed.fencing_token or None, access, held_for)

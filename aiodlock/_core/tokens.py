@@ -47,13 +47,13 @@ _VALUE_PATTERN: Final = re.compile(
 )
 _TICK_HOLDER_PATTERN: Final = re.compile(r"tick-([0-9]{8}T[0-9]{6}Z):")
 
-Access = Literal["reading", "writing", "permit"]
+Access = Literal["read", "write", "permit"]
 READ_SUFFIX: Final = "r"
 WRITE_SUFFIX: Final = "w"
-_ACCESS_BY_SUFFIX: Final[dict[str, Access]] = {"r": "reading", "w": "writing", "s": "permit"}
-# Each member of a `LockClient.partition` group holds a read lock. To distinguish itself from other
-# readers, a member adds this offset to the 64-bit random number in its owner token. The sum is
-# larger than any 64-bit number, but still fits in 20 digits.
+_ACCESS_BY_SUFFIX: Final[dict[str, Access]] = {"r": "read", "w": "write", "s": "permit"}
+# Each member of a `LockClient.partitioner` group holds a read lock. To distinguish itself from
+# other readers, a member adds this offset to the 64-bit random number in its owner token. The sum
+# is larger than any 64-bit number, but still fits in 20 digits.
 _MEMBER_NUMBER_OFFSET: Final = 5 * 10**19
 
 
@@ -114,7 +114,7 @@ def format_semaphore_suffix(permits: int) -> str:
 
 
 def to_partition_token_number(number: int) -> int:
-    """Return the number to use in the owner token of a `LockClient.partition` group member.
+    """Return the number to use in the owner token of a `LockClient.partitioner` group member.
 
     Every owner token contains a random number. This function adds a fixed offset to that number, so
     that group members can be distinguished from other holders of the same lock.
@@ -123,7 +123,7 @@ def to_partition_token_number(number: int) -> int:
 
 
 def is_partition_member_token(owner_token: str) -> bool:
-    """Return whether an owner token belongs to a member of a `LockClient.partition` group."""
+    """Return whether an owner token belongs to a member of a `LockClient.partitioner` group."""
     number = owner_token.rpartition(":")[2].removesuffix(READ_SUFFIX)
     return number.isdecimal() and int(number) > _MEMBER_NUMBER_OFFSET
 

@@ -44,7 +44,7 @@ _TTL_ROUNDING_S: Final = 0.01
 
 
 class Job:
-    """The lock and the function of a job. The arguments are those of `LockClient.run`."""
+    """The lock and the function of a job. The arguments are those of `LockClient.run_job`."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class Job:
         options, policy = options._replace(is_standby=True), RefusalCallbackPolicy(self._on_refused)
         self.lock = Lock(get_runtime, validate_stable_name(name), options, policy)
         self._work = adapt_to_take_lease(
-            work, "run()", "one argument (the lease) or no arguments", 0
+            work, "run_job()", "one argument (the lease) or no arguments", 0
         )
         self._retry = validate_retry(retry)
         self.backoff = FailureBackoff(retry)
@@ -178,7 +178,7 @@ class Job:
 
 
 class JobRunner:
-    """Runs a job without a cron schedule. Implements `LockClient.run`.
+    """Runs a job without a cron schedule. Implements `LockClient.run_job`.
 
     Args:
         job: The job to run.

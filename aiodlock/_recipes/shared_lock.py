@@ -22,19 +22,19 @@ _MAX_PERMITS: Final = 1_000_000_000
 # Advice to include in the error when a task waits for a lock that it already holds. Each key is
 # (access already held, access requested).
 _SELF_DEADLOCK_HINTS: Final[dict[tuple[Access | None, Access | None], str]] = {
-    ("reading", "writing"): (
+    ("read", "write"): (
         "a read lock cannot be upgraded to a write lock. "
         "Release the read lock first, or start with the write lock and call lease.downgrade()."
     ),
-    ("writing", "reading"): (
+    ("write", "read"): (
         "a read lock cannot be acquired while the write lock is held. "
         "To turn the write lock into a read lock, call lease.downgrade()."
     ),
-    ("reading", "reading"): (
+    ("read", "read"): (
         "a writer is waiting for the existing read lock to be released, and a second read lock "
         "would queue behind that writer. Acquire the read lock only once."
     ),
-    ("writing", "writing"): "acquire the lock only once",
+    ("write", "write"): "acquire the lock only once",
     ("permit", "permit"): (
         "the caller holds all of the semaphore's permits. Release one before acquiring another."
     ),
@@ -72,35 +72,15 @@ class SharedLockPolicy(LockPolicy):
         hint = _SELF_DEADLOCK_HINTS.get(
             (access, tokens.parse_access_mode(acquisition.token)), "acquire the lock only once"
         )
-        purpose = f" for {access}" if access in ("reading", "writing") else ""
+        held = f"{access} lock" if access in ("read", "write") else "lock"
         raise RuntimeError(
-            f"This {describe_current_owner()} already holds lock {acquisition.name!r}{purpose}, "
+            f"This {describe_current_owner()} already holds {held} {acquisition.name!r}, "
             f"so acquiring it again would deadlock: {hint}"
         )
 
 
 READ_POLICY: Final = SharedLockPolicy(tokens.READ_SUFFIX)
 WRITE_POLICY: Final = SharedLockPolicy(tokens.WRITE_SUFFIX)
-
-
-class ReadLock(Lock):
-    """The shared side of a read-write lock, returned by `LockClient.reader`.
-
-    Any number of readers can hold the lock at the same time, but never while a writer holds it.
-    This class has the same methods as `Lock`.
-
-    Readers and writers wait in the same queue, so a reader that arrives while a writer is waiting
-    goes behind that writer. Neither side can therefore starve the other. The exception is Redlock,
-    which has no queue: a steady stream of readers can keep a writer waiting indefinitely.
-    """
-
-
-class WriteLock(Lock):
-    """The exclusive side of a read-write lock, returned by `LockClient.writer`.
-
-    A writer excludes all readers and other writers. `await lease.downgrade()` turns its lease into
-    a read lease. This class has the same methods as `Lock`.
-    """
 
 
 class Semaphore(Lock):

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import logging
 import math
-import random
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
@@ -18,7 +17,7 @@ from .._core import clock, tokens
 from .._core.backend import Refused
 from .._core.errors import LockError, PermissionDeniedError
 from .._core.lock import Lock, get_inspector
-from .._core.options import Backoff
+from .._core.options import Backoff, compute_delay
 from .._core.policy import LockPolicy
 from .._core.tasks import can_await_during_exit, wait_shielded
 
@@ -61,7 +60,7 @@ class AccessDeniedBackoff:
             self._log_after, self._denials = clock.now() + _DENIED_LOG_INTERVAL_S, 0
             fields = {"lock_name": self._name}
             _log.error("Access to %r was denied; retrying: %s", self._name, error, extra=fields)
-        await asyncio.sleep(_DENIED_BACKOFF.pause(self._denials, random.random()))
+        await asyncio.sleep(compute_delay(_DENIED_BACKOFF, self._denials))
         self._denials += 1
 
 

@@ -10,14 +10,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import random
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from .._core import clock
 from .._core.errors import LeaseLostError, LostReason
 from .._core.lease import Lease, get_controller
-from .._core.options import Backoff
+from .._core.options import Backoff, compute_delay
 from .._core.tasks import wait_shielded
 from .._core.validation import describe_value
 
@@ -124,7 +123,7 @@ class FailureBackoff:
         if clock.now() - outcome.started_at > self._retry.maximum:
             self.reset()
         self._failures += 1
-        return self._retry.pause(self._failures - 1, random.random())
+        return compute_delay(self._retry, self._failures - 1)
 
 
 def log_lease_lost(error: LeaseLostError, *, has_succeeded: bool = False) -> None:

@@ -182,7 +182,7 @@ def create_client_from_args(args: argparse.Namespace, **options: Any) -> LockCli
             if len(urls) == 1:
                 client = LockClient.from_url(urls[0], prefix=args.prefix, **options)
             else:
-                client = LockClient.quorum(urls, prefix=args.prefix, **options)
+                client = LockClient.redlock(urls, prefix=args.prefix, **options)
         except (TypeError, ValueError) as error:
             raise CommandError(str(error), ExitCode.USAGE) from None
     for warning in caught:

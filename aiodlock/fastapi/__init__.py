@@ -77,7 +77,7 @@ def install(
     | `LockTimeoutError` | `timeout_status`, with `Retry-After` |
     | `LockTimeoutError` for a lock that was never requested | 503, with `Retry-After` |
     | `ServerUnreachableError` | 503, with `Retry-After` |
-    | `LeaseLostError`, `fencing.StaleFenceError` | 409 |
+    | `LeaseLostError`, `StaleFenceError` | 409 |
     | Any other `LockError` | 500 |
 
     Args:
@@ -174,10 +174,10 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
     handler returns, to confirm the lease. If one HTTP request uses several `Locked` dependencies
     with equal arguments, they share one lease.
 
-    During a request, the dependency can raise `LockTimeoutError`, `ServerUnreachableError`, `LeaseLostError`,
-    `PermissionDeniedError` or `WrongLockTypeError`. The handlers that `install` adds turn these errors
-    into HTTP responses. The dependency raises `RuntimeError` if `install` was not called or the
-    `LockClient` is closed.
+    During a request, the dependency can raise `LockTimeoutError`, `ServerUnreachableError`,
+    `LeaseLostError`, `PermissionDeniedError` or `WrongLockTypeError`. The handlers that `install`
+    adds turn these errors into HTTP responses. The dependency raises `RuntimeError` if `install`
+    was not called or the `LockClient` is closed.
 
     If the request is cancelled, the dependency immediately releases the lock or stops waiting for
     it. FastAPI does not cancel a request when the HTTP client disconnects, unless the response is

@@ -8,7 +8,9 @@ contains the holder's token.
 Importing this module does not import any SQL driver.
 """
 
-from ._grant import Grant, StaleFenceError
+from aiodlock._core.errors import StaleFenceError
+
+from ._grant import Grant
 from ._redis import RedisFence
 from ._sql import SqlFence
 

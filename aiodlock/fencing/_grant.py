@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from aiodlock import LockError
 from aiodlock._core.validation import describe_value, has_memory_address
 
 _MAX_NAME_BYTES: Final = 512
@@ -13,7 +12,7 @@ _MAX_FENCING_TOKEN: Final = 2**63 - 1  # The largest value of a SQL BIGINT.
 
 
 class HasFencingToken(Protocol):
-    """Any object that has a lock name and a fencing token, such as a `Lease`, `Term` or `Grant`."""
+    """Any object that has a lock name and a fencing token, such as a `Lease` or `Grant`."""
 
     @property
     def name(self) -> str: ...
@@ -44,38 +43,13 @@ class Grant:
         _validate_fencing_token(self.fencing_token)
 
 
-class StaleFenceError(LockError):
-    """A fence rejected an operation because of the caller's fencing token.
-
-    Attributes:
-        fencing_token: The token that was rejected.
-        stored_token: The token that the fence contains, or None if the fence was never claimed.
-            If it is greater than `fencing_token`, a newer holder has claimed the fence. If the two
-            are equal, this lease has already claimed the fence and cannot claim it again. If it is
-            smaller or None, this lease never claimed the fence, or its claim was rolled back.
-    """
-
-    def __init__(
-        self,
-        message: str = "",
-        *,
-        name: str = "",
-        fencing_token: int = 0,
-        stored_token: int | None = None,
-    ) -> None:
-        message = message or _format_stale_fence_message(name, fencing_token, stored_token)
-        super().__init__(message, name=name)
-        self.fencing_token = fencing_token
-        self.stored_token = stored_token
-
-
 def to_grant(lease: HasFencingToken) -> Grant:
     """Validate the lock name and fencing token of `lease`, and return them as a `Grant`."""
     try:
         return Grant(lease.name, lease.fencing_token)
     except AttributeError:
         raise TypeError(
-            f"'lease' must be a Lease, a Term or a Grant; got {describe_value(lease)}"
+            f"'lease' must be a Lease or a Grant; got {describe_value(lease)}"
         ) from None
 
 
@@ -100,22 +74,3 @@ def _validate_fencing_token(token: int) -> None:
         raise TypeError(f"fencing_token must be an int; got {describe_value(token)}")
     if not 1 <= token <= _MAX_FENCING_TOKEN:
         raise ValueError(f"fencing_token must be from 1 to 2**63 - 1; got {describe_value(token)}")
-
-
-def _format_stale_fence_message(name: str, token: int, stored: int | None) -> str:
-    if stored is None:
-        return f"Fence {name!r} has not been claimed; call claim() with fencing token {token} first"
-    if stored == token:
-        return (
-            f"Fence {name!r} was already claimed with fencing token {token}; "
-            "call claim() only once per lease"
-        )
-    if stored < token:
-        return (
-            f"Fence {name!r} was last claimed with the older token {stored}; "
-            f"call claim() with fencing token {token} first"
-        )
-    return (
-        f"Fencing token {token} for {name!r} is stale: "
-        f"a newer holder has claimed the fence with token {stored}"
-    )

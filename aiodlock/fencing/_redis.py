@@ -11,6 +11,8 @@ from typing import Any, Final, cast
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.client import Pipeline
 
+from aiodlock._core.errors import StaleFenceError
+
 from .._backends.redis.compat import (
     FENCE_INTERNALS,
     check_client_internals,
@@ -20,7 +22,7 @@ from .._backends.redis.compat import (
 from .._backends.redis.connection.protocol import wrap_as_redis_error
 from .._backends.redis.connection.sentinel import uses_sentinel
 from .._core.validation import describe_value, validate_ttl
-from ._grant import Grant, HasFencingToken, StaleFenceError, to_grant, validate_name
+from ._grant import Grant, HasFencingToken, to_grant, validate_name
 from ._sentinel import execute_on_primary
 
 _MAX_PREFIX_BYTES: Final = 128
@@ -94,7 +96,7 @@ class RedisFence:
         again with the same lease raises `StaleFenceError`.
 
         Args:
-            lease: A `Lease`, a `Term` or a `Grant`.
+            lease: A `Lease` or a `Grant`.
 
         Raises:
             StaleFenceError: The stored token is greater than or equal to the lease's token.

@@ -8,9 +8,10 @@ from typing import Any, Final
 
 from aiodlock._backends.postgres import build_other_roles_sql
 from aiodlock._backends.sql_adapters import Row, SqlAdapter, create_sql_adapter
+from aiodlock._core.errors import StaleFenceError
 from aiodlock._core.validation import describe_value
 
-from ._grant import Grant, HasFencingToken, StaleFenceError, to_grant, validate_name
+from ._grant import Grant, HasFencingToken, to_grant, validate_name
 
 _log = logging.getLogger("aiodlock")
 
@@ -132,7 +133,7 @@ class SqlFence:
         Args:
             connection: A connection in a transaction. Do not call `claim` inside a savepoint that
                 might be rolled back, because the transaction would then continue without the claim.
-            lease: A `Lease`, a `Term` or a `Grant`.
+            lease: A `Lease` or a `Grant`.
 
         Raises:
             StaleFenceError: The stored token is greater than or equal to the lease's token. Let the

@@ -5,8 +5,8 @@ therefore share the same locks, queues and fencing tokens. Import exceptions and
 as `LockTimeoutError` and `Backoff`, from `aiodlock`.
 """
 
-from ._client import ClientOptions, LockClient, LockOptions, UrlOptions
+from ._client import LockClient, LockOptions
 from ._fence import SqlFence
 from ._lock import Lease, Lock
 
-__all__ = ["ClientOptions", "Lease", "Lock", "LockClient", "LockOptions", "SqlFence", "UrlOptions"]
+__all__ = ["Lease", "Lock", "LockClient", "LockOptions", "SqlFence"]

@@ -45,20 +45,32 @@ _ASYNC_ONLY_OPTIONS: Final = {
 }
 
 
-class ClientOptions(TypedDict, total=False):
-    """The options of `LockClient`. See `aiodlock.LockClient`."""
+class CommonClientOptions(TypedDict, total=False):
+    """The options that every constructor of `LockClient` accepts."""
 
     prefix: str
-    ttl: float | timedelta
+    ttl: float | timedelta | None
     wait_timeout: float | timedelta | None
     request_timeout: float | timedelta
     label: str | None
     observer: Observer | Sequence[Observer] | None
+
+
+class ClientOptions(CommonClientOptions, total=False):
+    """The options of `LockClient`. See `aiodlock.LockClient`."""
+
     failover_grace: float | timedelta | None
 
 
 class UrlOptions(ClientOptions, total=False):
-    """The options of `from_url` and `quorum`. See `aiodlock.LockClient.from_url`."""
+    """The options of `from_url`. See `aiodlock.LockClient.from_url`."""
+
+    password: Password | None
+    credential_provider: CredentialProvider | None
+
+
+class RedlockOptions(CommonClientOptions, total=False):
+    """The options of `redlock`. See `aiodlock.LockClient.redlock`."""
 
     password: Password | None
     credential_provider: CredentialProvider | None
@@ -128,12 +140,12 @@ class LockClient:
         return cls._from_async_client(aiodlock.LockClient.from_url(url, **_forward(options)))
 
     @classmethod
-    def quorum(
+    def redlock(
         cls,
         nodes: Sequence[Redis | UrlLike],
         *,
         fencing: bool = True,
-        **options: Unpack[UrlOptions],
+        **options: Unpack[RedlockOptions],
     ) -> Self:
         """Create a client that holds locks on a majority of independent Redis servers (Redlock).
 
@@ -141,12 +153,12 @@ class LockClient:
             nodes: At least 3 servers that do not replicate each other, preferably an odd number.
                 Each is a URL, or a `redis.asyncio.Redis` client that no other code uses.
             fencing: Whether leases have fencing tokens, which increase with each acquisition.
-            options: See `LockClient`.
+            options: The options of `from_url`, except `failover_grace`.
 
         Raises:
             TypeError, ValueError: An argument is invalid, or a server is listed twice.
         """
-        async_client = aiodlock.LockClient.quorum(nodes, fencing=fencing, **_forward(options))
+        async_client = aiodlock.LockClient.redlock(nodes, fencing=fencing, **_forward(options))
         return cls._from_async_client(async_client)
 
     def lock(self, name: str, **options: Unpack[LockOptions]) -> Lock:
@@ -166,7 +178,7 @@ class LockClient:
         name = warn_if_template(name)
         return Lock(self._async_client.lock(name, **_forward_to_lock(options)), self._lease_factory)
 
-    def reader(self, name: str, **options: Unpack[BaseLockOptions]) -> Lock:
+    def read_lock(self, name: str, **options: Unpack[BaseLockOptions]) -> Lock:
         """Create a read lock, which is shared with other readers and excludes writers.
 
         Args:
@@ -179,10 +191,10 @@ class LockClient:
         """
         name = warn_if_template(name)
         return Lock(
-            self._async_client.reader(name, **_forward_to_lock(options)), self._lease_factory
+            self._async_client.read_lock(name, **_forward_to_lock(options)), self._lease_factory
         )
 
-    def writer(self, name: str, **options: Unpack[BaseLockOptions]) -> Lock:
+    def write_lock(self, name: str, **options: Unpack[BaseLockOptions]) -> Lock:
         """Create a write lock, which excludes readers and other writers.
 
         Args:
@@ -195,7 +207,7 @@ class LockClient:
         """
         name = warn_if_template(name)
         return Lock(
-            self._async_client.writer(name, **_forward_to_lock(options)), self._lease_factory
+            self._async_client.write_lock(name, **_forward_to_lock(options)), self._lease_factory
         )
 
     def semaphore(self, name: str, *, permits: int, **options: Unpack[BaseLockOptions]) -> Lock:
@@ -214,14 +226,14 @@ class LockClient:
         semaphore = self._async_client.semaphore(name, permits=permits, **_forward_to_lock(options))
         return Lock(semaphore, self._lease_factory)
 
-    def all(
+    def multi_lock(
         self, *names: str, **options: Unpack[BaseLockOptions]
     ) -> AbstractContextManager[Mapping[str, Lease], None]:
         """Return a context manager that acquires all of the named locks or none of them.
 
-        `with locks.all("a", "b") as leases` gives a mapping from lock name to `Lease`. The locks
-        are acquired in sorted order, so callers cannot deadlock with each other. If entering the
-        block fails or is interrupted, the locks acquired so far are released.
+        `with locks.multi_lock("a", "b") as leases` gives a mapping from lock name to `Lease`. The
+        locks are acquired in sorted order, so callers cannot deadlock with each other. If entering
+        the block fails or is interrupted, the locks acquired so far are released.
 
         Args:
             names: One or more lock names. Duplicates are ignored.
@@ -232,7 +244,9 @@ class LockClient:
             TypeError, ValueError: An argument is invalid.
         """
         names = tuple(map(warn_if_template, names))
-        make_lock = functools.partial(self._async_client.all, *names, **_forward_to_lock(options))
+        make_lock = functools.partial(
+            self._async_client.multi_lock, *names, **_forward_to_lock(options)
+        )
         return MultiLock(make_lock, self._lease_factory)
 
     def adopt(self, ticket: str, **options: Unpack[AdoptOptions]) -> Lease:

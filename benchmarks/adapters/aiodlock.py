@@ -80,7 +80,7 @@ class QuorumAdapter(AiodlockAdapter):
 
     async def open(self, config: WorkerConfig) -> None:
         self._cluster = None
-        self._locks = LockClient.quorum(config.urls, fencing=self._fencing)
+        self._locks = LockClient.redlock(config.urls, fencing=self._fencing)
 
 
 class SharedLockAdapter(AiodlockAdapter):

@@ -122,16 +122,16 @@ CLIENTS: Final[dict[str, AdapterSpec]] = {
         "aiodlock, reference commit", "aiodlock_reference", "AiodlockAdapter"
     ),
     "reader": AdapterSpec(
-        "aiodlock, read lock", "aiodlock", "SharedLockAdapter", {"lock_type": "reader"}
+        "aiodlock, read lock", "aiodlock", "SharedLockAdapter", {"lock_type": "read_lock"}
     ),
     "readers-together": AdapterSpec(
         "aiodlock, one read lock shared by all tasks",
         "aiodlock",
         "SharedLockAdapter",
-        {"lock_type": "reader", "name": "all"},
+        {"lock_type": "read_lock", "name": "all"},
     ),
     "writer": AdapterSpec(
-        "aiodlock, write lock", "aiodlock", "SharedLockAdapter", {"lock_type": "writer"}
+        "aiodlock, write lock", "aiodlock", "SharedLockAdapter", {"lock_type": "write_lock"}
     ),
     "semaphore": AdapterSpec(
         "aiodlock, semaphore",

@@ -40,7 +40,7 @@ def stop_on_failure(job: asyncio.Task[None]) -> None:
 @contextlib.asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     async with locks:
-        job = asyncio.create_task(locks.run("clean-up", clean_up, every=1))
+        job = asyncio.create_task(locks.run_job("clean-up", clean_up, every=1))
         job.add_done_callback(stop_on_failure)
         yield
         job.cancel()

@@ -56,7 +56,7 @@ async def run_instance(url: str, path: Path) -> None:
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, shutdown.set)
     async with (
         LockClient.from_url(url, label=port) as locks,  # The label is this instance's address.
-        locks.partition("example-bots", list_bots, serve, refresh=1) as bots,
+        locks.partitioner("example-bots", list_bots, serve, refresh=1) as bots,
         await asyncio.start_server(handle, sock=listener),
     ):
         await shutdown.wait()
@@ -114,7 +114,7 @@ async def main() -> None:
     async with contextlib.AsyncExitStack() as stack:
         url = os.environ.get("AIODLOCK_URL") or stack.enter_context(lock_server()).url
         locks = await stack.enter_async_context(LockClient.from_url(url))
-        partitioner = locks.partition("example-bots")
+        partitioner = locks.partitioner("example-bots")
         path = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "bots"
         save_bots(path, BOTS[:40])
         env = {**os.environ, "AIODLOCK_URL": url}

@@ -32,7 +32,7 @@ async def serve(name: str) -> None:
 
     url = os.environ.get("AIODLOCK_URL", "redis://localhost:6379")
     async with LockClient.from_url(url) as locks, asyncio.TaskGroup() as tasks:
-        job = tasks.create_task(locks.run("clean-up", clean_up, every=1))
+        job = tasks.create_task(locks.run_job("clean-up", clean_up, every=1))
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, job.cancel)
     print(f"{name} stopped", flush=True)
 

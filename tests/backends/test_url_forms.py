@@ -251,7 +251,7 @@ async def test_url_object_keeps_its_password(
 ) -> None:
     await acquire_once(wrap("redis://:s3cret@{redis}/0".format(**places)))
     await acquire_once(wrap("postgresql://{pg_tls}/postgres".format(**places)))
-    await LockClient.quorum([wrap(f"redis://{host}") for host in "abc"]).aclose()
+    await LockClient.redlock([wrap(f"redis://{host}") for host in "abc"]).aclose()
 
 
 TLS_URLS = {

@@ -120,7 +120,7 @@ async def test_ls_filters_by_pattern(
 ) -> None:
     """Patterns use shell syntax, even if names or the prefix contain special characters."""
     locks = make_client(prefix="app[1]*:")
-    async with locks.all("a[b]*", "a\\b", "job:1", "job:2", "{1}%"):
+    async with locks.multi_lock("a[b]*", "a\\b", "job:1", "job:2", "{1}%"):
         result = await cli("ls", pattern, "--json", "--prefix", "app[1]*:")
     assert get_lock_names(result.json) == found
 
@@ -151,7 +151,7 @@ async def test_ls_classifies_foreign_keys(cli: CliRunner, redis: Redis) -> None:
 async def test_ls_escapes_control_characters(cli: CliRunner, locks: LockClient) -> None:
     """Names can contain escape sequences, line breaks or bidirectional overrides."""
     names = ("\x1b[31mred", "two\nlines", "back\u202ewards", "日本", "\x9b0m")
-    async with locks.all(*names):
+    async with locks.multi_lock(*names):
         result, found = await cli("ls"), await cli("ls", "--json")
     lines = result.out.splitlines()
     assert len(lines) == 2 + len(names)
@@ -165,7 +165,7 @@ async def test_ls_escapes_control_characters(cli: CliRunner, locks: LockClient) 
 
 async def test_ls_prints_names_verbatim_to_a_pipe(cli: CliRunner, locks: LockClient) -> None:
     names = ["[/x]", "a[b]", "app:lock:42", "n" * 400]
-    async with locks.all(*names):
+    async with locks.multi_lock(*names):
         result = await cli("ls")
     assert [line.split()[0] for line in result.out.splitlines()[2:]] == names
 
@@ -191,7 +191,7 @@ async def test_ls_reports_truncation_at_limit(
     cli: CliRunner, locks: LockClient, redis: Redis
 ) -> None:
     """`ls` stops scanning at the limit, and inspects only the locks that it lists."""
-    async with locks.all(*(f"n{number}" for number in range(5))):
+    async with locks.multi_lock(*(f"n{number}" for number in range(5))):
         result = await cli("ls", "--limit", "3")
         assert len(result.out.splitlines()) == 2 + 3
         assert "more than 3 locks" in result.err
@@ -305,7 +305,7 @@ async def test_tick_record_shows_the_completed_tick(cli: CliRunner, locks: LockC
     async def work() -> None:
         job.cancel()
 
-    job = asyncio.create_task(locks.run("report", work, cron="0 3 * * *", grace=86_400))
+    job = asyncio.create_task(locks.run_job("report", work, cron="0 3 * * *", misfire_grace=86_400))
     await asyncio.wait([job])
     listing = (await cli("ls")).out
     assert re.search(r"^report@tick1 +tick +tick-\d{8}T030000Z:", listing, re.MULTILINE)

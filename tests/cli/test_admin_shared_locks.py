@@ -19,7 +19,7 @@ pytestmark = pytest.mark.realtime
 async def test_ls_shows_number_of_holders(cli: CliRunner, locks: LockClient) -> None:
     """Each lock gets one line. The number of permits is the one that the holders configured."""
     pool = locks.semaphore("pool", permits=3)
-    async with locks.reader("doc"), locks.reader("doc"), locks.writer("w"), pool, pool:
+    async with locks.read_lock("doc"), locks.read_lock("doc"), locks.write_lock("w"), pool, pool:
         result = await cli("ls")
         doc, many, writer = (await cli("ls", "--json")).json["names"]
     lines = result.out.splitlines()[2:]
@@ -34,16 +34,16 @@ async def test_show_reports_access_mode_of_holders_and_waiters(
     cli: CliRunner, locks: LockClient, make_client: MakeClient
 ) -> None:
     """A downgraded writer is shown as reading."""
-    async with locks.writer("doc") as lease, queued_waiter(make_client().writer("doc")):
+    async with locks.write_lock("doc") as lease, queued_waiter(make_client().write_lock("doc")):
         await lease.downgrade()
-        async with queued_waiter(make_client().reader("doc")):
+        async with queued_waiter(make_client().read_lock("doc")):
             result, text = await cli("show", "doc", "--json"), await cli("show", "doc")
     (holder,) = result.json["holders"]
-    assert (holder["access"], holder["fencing_token"]) == ("reading", lease.fencing_token)
+    assert (holder["access"], holder["fencing_token"]) == ("read", lease.fencing_token)
     assert 0 <= holder["held_for"] < COMMAND_TIMEOUT_S
     lines = text.out.splitlines()
-    assert ", reading" in next(line for line in lines if line.startswith("holder"))
-    assert [line.split()[2] for line in lines[-2:]] == ["writing", "reading"]
+    assert ", read lock" in next(line for line in lines if line.startswith("holder"))
+    assert [line.split()[2] for line in lines[-2:]] == ["write", "read"]
     assert lease.owner_token not in result.out + text.out
 
 
@@ -77,9 +77,9 @@ async def test_breaking_all_readers_admits_writer(
     cli: CliRunner, locks: LockClient, make_client: MakeClient
 ) -> None:
     """The output has the number of broken leases and the new holder."""
-    lock = locks.reader("doc", auto_extend=False)
+    lock = locks.read_lock("doc", auto_extend=False)
     readers = [await lock.acquire() for _ in range(3)]
-    async with queued_waiter(make_client(label="next").writer("doc")) as task:
+    async with queued_waiter(make_client(label="next").write_lock("doc")) as task:
         result = await cli("break", "doc", "--yes", "--json")
         writer = await asyncio.wait_for(task, COMMAND_TIMEOUT_S)
     assert result.code == 0
@@ -97,8 +97,8 @@ async def test_readers_on_quorum_can_be_shown_and_broken(
 ) -> None:
     urls = nodes.urls[:3]
     url_args = [word for url in urls for word in ("--url", url)]
-    async with LockClient.quorum(urls) as locks:
-        lock = locks.reader("doc", auto_extend=False)
+    async with LockClient.redlock(urls) as locks:
+        lock = locks.read_lock("doc", auto_extend=False)
         readers = [await lock.acquire() for _ in range(2)]
         result = await cli("show", "doc", "--json", *url_args)
         assert {each["fencing_token"] for each in result.json["holders"]} == {

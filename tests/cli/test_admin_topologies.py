@@ -133,7 +133,7 @@ async def test_quorum_lock_is_listed_once_and_broken_on_all_nodes(
     nodes: QuorumNodes, quorum_cli: CliRunner
 ) -> None:
     """The output has the majority's view, and `show` adds the state of each node."""
-    async with LockClient.quorum(nodes.urls[:3]) as locks:
+    async with LockClient.redlock(nodes.urls[:3]) as locks:
         lease = await locks.lock("n", auto_extend=False).acquire()
 
         async def is_on_every_node() -> bool:  # `acquire` returns as soon as a majority has it.
@@ -237,7 +237,7 @@ async def _watch_screen(url: str, *, columns: int, rows: int = 24) -> list[str]:
 async def test_ls_watch_fits_the_terminal_and_counts_hidden_rows(
     server: LockServer, locks: LockClient
 ) -> None:
-    async with locks.all(*(f"a rather long name {number}" for number in range(20))):
+    async with locks.multi_lock(*(f"a rather long name {number}" for number in range(20))):
         lines = await _watch_screen(server.url, columns=50, rows=8)
     assert len(lines) == 8
     assert max(map(len, lines)) <= 50
@@ -249,7 +249,7 @@ async def test_ls_watch_does_not_render_rows_below_the_screen(
     server: LockServer, locks: LockClient
 ) -> None:
     """A long name would widen the first column if its row were rendered."""
-    async with locks.all(*"abcdefgh", "z" * 30):
+    async with locks.multi_lock(*"abcdefgh", "z" * 30):
         lines = await _watch_screen(server.url, columns=140, rows=8)
     assert lines[1].startswith("name  state")
 
@@ -276,7 +276,7 @@ async def test_ls_watch_shows_names_literally_in_60_columns(
     ellipsis: str,
 ) -> None:
     monkeypatch.setenv("PYTHONIOENCODING", encoding)
-    async with locks.all("\x1b[31m", ":lock:", "[/x]", "n" * 400):
+    async with locks.multi_lock("\x1b[31m", ":lock:", "[/x]", "n" * 400):
         lines = await _watch_screen(server.url, columns=60)
     names = [line.split()[0] for line in lines[3:7]]
     assert names == [r"\e[31m", ":lock:", "[/x]", "n" * 7 + ellipsis]

@@ -44,7 +44,7 @@ def quote(locks: LockClient, name: str) -> Quote:
     """A cached function that returns how often it has run."""
     runs = itertools.count(1)
 
-    @locks.once(name, keep=86_400)
+    @locks.once(name, result_ttl=86_400)
     async def get_quote() -> int:
         return next(runs)
 
@@ -113,7 +113,7 @@ async def test_break_discards_the_result_of_a_call_that_finishes_just_before_it(
     has_started, may_finish = asyncio.Event(), asyncio.Event()
     loop, break_lease = asyncio.get_running_loop(), LockInspector.break_lease
 
-    @locks.once(name, keep=86_400)
+    @locks.once(name, result_ttl=86_400)
     async def get_quote() -> str:
         has_started.set()
         await may_finish.wait()

@@ -397,7 +397,7 @@ async def acquire_cancelled_at_any_step_leaves_no_state(harness: BackendHarness)
 
 @timed_case
 async def acquire_times_out_and_reports_holder(harness: BackendHarness) -> None:
-    """`LockTimeoutError` is raised after `wait_timeout`, and the waiter is removed from the queue."""
+    """`LockTimeoutError` is raised after `wait_timeout`, and the waiter leaves the queue."""
     client, other_client = await new_client_pair(harness)
     async with client.lock("a", ttl=30).acquire(wait_timeout=5) as lease:
         started_at = time.monotonic()
@@ -903,11 +903,11 @@ async def multi_lock_acquires_all_or_none(harness: BackendHarness) -> None:
     client, other_client = await new_client_pair(harness)
     async with other_client.lock("b").acquire(wait_timeout=5):
         with pytest.raises(LockTimeoutError):
-            async with client.all("c", "b", "a", wait_timeout=short_timeout()):
+            async with client.multi_lock("c", "b", "a", wait_timeout=short_timeout()):
                 pytest.fail("entered")
         await finish_cleanup(client)
         assert await are_free(harness, "a", "c")
-    async with client.all("c", "a", "b", wait_timeout=5) as leases:
+    async with client.multi_lock("c", "a", "b", wait_timeout=5) as leases:
         for name in ("a", "b", "c"):
             assert await harness.get_value(name) == expected_value(leases[name])
         waiting = asyncio.create_task(other_client.lock("b").acquire(wait_timeout=20))
@@ -965,7 +965,7 @@ async def once_shares_result_with_all_callers(harness: BackendHarness) -> None:
         await wait_until(lambda: has_waiters(clients[0], 3))
         return len(runs)
 
-    works = [locks.once("a", keep=20)(work) for locks in clients]
+    works = [locks.once("a", result_ttl=20)(work) for locks in clients]
     calls = [asyncio.create_task(work()) for work in works for _ in range(2)]
     assert await asyncio.gather(*calls) == [1] * 4
     assert await works[0]() == 1
@@ -976,21 +976,21 @@ async def once_shares_result_with_all_callers(harness: BackendHarness) -> None:
 async def election_reports_leader_and_elects_successor(harness: BackendHarness) -> None:
     """`leader()` reports the current term, and the next term has a larger number."""
     client, other_client = await new_client_pair(harness)
-    async with client.election("a", wait_timeout=5) as term:
+    async with client.election("a", wait_timeout=5) as lease:
         leader = await other_client.election("a").leader()
         assert leader is not None
-        assert leader.number == term.number
+        assert leader.fencing_token == lease.fencing_token
         waiting = asyncio.create_task(run_one_term(other_client))
         await wait_until(lambda: has_waiters(client, 1))
-    assert await waiting > term.number
+    assert await waiting > lease.fencing_token
     assert await client.election("a").leader() is None
     assert await harness.leftovers() == []
 
 
 async def run_one_term(locks: LockClient) -> int:
     """Win the election, resign immediately and return the term number."""
-    async with locks.election("a", wait_timeout=20) as term:
-        return term.number
+    async with locks.election("a", wait_timeout=20) as lease:
+        return lease.fencing_token
 
 
 @contract_case
@@ -1004,7 +1004,9 @@ async def periodic_job_never_runs_early(harness: BackendHarness) -> None:
 
     clients = await new_client_pair(harness)
     started_at = time.monotonic()
-    instances = [asyncio.create_task(locks.run("a", work, every=SHORT_TTL_S)) for locks in clients]
+    instances = [
+        asyncio.create_task(locks.run_job("a", work, every=SHORT_TTL_S)) for locks in clients
+    ]
     for instance in instances:
         target_count = len(starts) + 3
         await wait_until(lambda: len(starts) >= target_count, 20)  # noqa: B023 - awaited within this iteration
@@ -1034,7 +1036,7 @@ async def shorter_job_interval_takes_effect(harness: BackendHarness) -> None:
         await asyncio.Event().wait()
 
     async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
-        job = tasks.create_task(new.run("a", work, every=0.1))
+        job = tasks.create_task(new.run_job("a", work, every=0.1))
 
 
 @contract_case
@@ -1053,7 +1055,7 @@ async def cron_job_stores_no_more_after_many_ticks(harness: BackendHarness) -> N
             mock.patch.object(_cron_runner.CronRunner, "_sleep_until_next_tick", idle),
             pytest.raises(asyncio.CancelledError),
         ):
-            await locks.run("a", work, cron="* * * * *")
+            await locks.run_job("a", work, cron="* * * * *")
         await finish_cleanup(locks)
 
     for minute in range(6):
@@ -1075,7 +1077,7 @@ async def cron_tick_records_survive_a_crash_between_any_two_requests(
     holder = _tokens.format_holder("writer", "0" * 32)
 
     async def write_and_read(tick: int) -> float:
-        await records.write(backend, holder, tick, now=tick, keep_s=3600)
+        await records.write(backend, holder, tick, now=tick, ttl_s=3600)
         return await records.read(backend, now=tick)
 
     await write_and_read(next(ticks))
@@ -1211,17 +1213,17 @@ async def release_after_delay(release: Callable[[], Awaitable[object]]) -> None:
 
 
 UNSUPPORTED_OPTION_REASON: Final = "shared locks do not support `reentrant` or `min_hold`"
-EXCLUSIVE_ONLY_REASON: Final = "`all()` and `election()` always use plain locks"
+EXCLUSIVE_ONLY_REASON: Final = "`multi_lock()` and `election()` always use plain locks"
 CANNOT_BE_STOLEN_REASON: Final = (
     "a shared lock may have other holders, so a loss is reported as DELETED, not STOLEN"
 )
 SHARED_LOCK_EXCLUSIONS: Final = {
     "ticket_transfers_lease_to_other_client": "only plain locks support `hand_over()`",
     "once_shares_result_with_all_callers": "`once()` always uses a plain lock",
-    "shorter_job_interval_takes_effect": "`run()` always uses a plain lock",
-    "cron_job_stores_no_more_after_many_ticks": "`run()` always uses a plain lock",
+    "shorter_job_interval_takes_effect": "`run_job()` always uses a plain lock",
+    "cron_job_stores_no_more_after_many_ticks": "`run_job()` always uses a plain lock",
     "cron_tick_records_survive_a_crash_between_any_two_requests": "a record is a plain lock",
-    "periodic_job_never_runs_early": "`run()` always uses a plain lock",
+    "periodic_job_never_runs_early": "`run_job()` always uses a plain lock",
     "lock_held_by_other_library_is_respected": "other libraries only use plain locks",
     "stolen_lock_is_reported_and_not_released": CANNOT_BE_STOLEN_REASON,
     "break_lock_admits_next_waiter": CANNOT_BE_STOLEN_REASON,

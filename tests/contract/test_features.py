@@ -32,7 +32,7 @@ MIXINS: dict[Feature, type] = {
 @pytest.fixture(params=["redis", "quorum", "postgresql", "etcd", "zookeeper"])
 async def client(request: pytest.FixtureRequest) -> AsyncIterator[LockClient]:
     if request.param == "quorum":
-        locks = LockClient.quorum([f"redis://unused-{node}" for node in range(3)])
+        locks = LockClient.redlock([f"redis://unused-{node}" for node in range(3)])
     else:
         locks = LockClient.from_url(f"{request.param}://unused")
     async with locks:
@@ -70,15 +70,15 @@ async def job(lease: Lease) -> None:
 @pytest.mark.parametrize(
     ("operation", "call"),
     [
-        ("reader()", lambda locks: locks.reader("a")),
-        ("writer()", lambda locks: locks.writer("a")),
+        ("read_lock()", lambda locks: locks.read_lock("a")),
+        ("write_lock()", lambda locks: locks.write_lock("a")),
         ("semaphore()", lambda locks: locks.semaphore("a", permits=2)),
-        ("partition()", lambda locks: locks.partition("a")),
-        ("once()", lambda locks: locks.once("a", keep=1)),
+        ("partitioner()", lambda locks: locks.partitioner("a")),
+        ("once()", lambda locks: locks.once("a", result_ttl=1)),
         ("adopt()", lambda locks: locks.adopt("a")),
         ("min_hold", lambda locks: locks.lock("a", min_hold=1)),
-        ("run(every=...)", lambda locks: locks.run("a", job, every=1)),
-        ("run(cron=...)", lambda locks: locks.run("a", job, cron="0 3 * * *")),
+        ("run_job(every=...)", lambda locks: locks.run_job("a", job, every=1)),
+        ("run_job(cron=...)", lambda locks: locks.run_job("a", job, cron="0 3 * * *")),
     ],
 )
 def test_unsupported_client_operation_is_named_in_the_error(
@@ -91,7 +91,7 @@ def test_unsupported_client_operation_is_named_in_the_error(
 
 async def test_unsupported_lease_operation_leaves_the_lease_held() -> None:
     nodes = [f"memory://features-{node}" for node in range(3)]
-    async with LockClient.quorum(nodes) as locks, locks.lock("a") as lease:
+    async with LockClient.redlock(nodes) as locks, locks.lock("a") as lease:
         with pytest.raises(UnsupportedFeatureError, match=r"hand_over\(\) is not supported"):
             await lease.hand_over(within=1)
         with pytest.raises(UnsupportedFeatureError, match=r"guard\(\) is not supported"):

@@ -22,5 +22,5 @@ async def test_postgres_write_lock_contract(
     case: ContractCase[BackendHarness], pg: PostgresHarness
 ) -> None:
     """Read locks and semaphores differ from a write lock only in how many holders they allow."""
-    pg.lock_factory = LockClient.writer
+    pg.lock_factory = LockClient.write_lock
     await case(pg)

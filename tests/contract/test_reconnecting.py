@@ -120,7 +120,7 @@ class Quorum(Deployment):
 
     async def create_client(self, network: Network, password: Password, **query: Any) -> LockClient:
         urls = [self.format_url(f"{HOST}:{each.port}", query) for each in network.proxies.values()]
-        return LockClient.quorum(urls, credential_provider=password)
+        return LockClient.redlock(urls, credential_provider=password)
 
 
 class Cluster(Deployment):

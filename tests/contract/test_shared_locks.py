@@ -39,8 +39,8 @@ from tests.support.redis.script_driver import CLIENT_3
 from tests.support.servers.redis import LocalCluster
 
 LOCK_FACTORIES: Final[dict[str, Callable[..., Lock]]] = {
-    "reader": LockClient.reader,
-    "writer": LockClient.writer,
+    "read_lock": LockClient.read_lock,
+    "write_lock": LockClient.write_lock,
     "semaphore": functools.partial(LockClient.semaphore, permits=1),
 }
 SKIPPED_WHEN_SHARED: Final = dict.fromkeys(
@@ -99,14 +99,14 @@ async def _read_value(admin: AnyRedis, name: str) -> str | None:
 def with_lock_type(harness: RedisHarness, kind: str) -> SharedLockHarness:
     """Return a copy of the harness whose clients create locks of type `kind`.
 
-    For "reader", only the first client creates read locks. Later clients create write locks.
+    For "read_lock", only the first client creates read locks. Later clients create write locks.
     """
     client_count = 0
 
     async def create_client(remap: Any, **options: Any) -> LockClient:
         nonlocal client_count
         client_count += 1
-        lock_type = "writer" if kind == "reader" and client_count > 1 else kind
+        lock_type = "write_lock" if kind == "read_lock" and client_count > 1 else kind
         return cast(
             LockClient,
             SharedLockClient(
@@ -137,7 +137,7 @@ def list_cases(backend: str, *marks: pytest.MarkDecorator) -> list[Any]:
             *REDIS_CASES,
             without=BACKENDS[backend]
             | SHARED_LOCK_EXCLUSIONS
-            | (SKIPPED_WHEN_SHARED if kind == "reader" else {}),
+            | (SKIPPED_WHEN_SHARED if kind == "read_lock" else {}),
         )
     ]
 

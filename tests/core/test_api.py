@@ -34,7 +34,6 @@ from aiodlock import (
     Backoff,
     Election,
     Holder,
-    Leader,
     Lease,
     LeaseLostError,
     Lock,
@@ -48,7 +47,6 @@ from aiodlock import (
     PermissionDeniedError,
     QuorumError,
     ServerUnreachableError,
-    Term,
     Vote,
     WrongLockTypeError,
     fencing,
@@ -88,38 +86,38 @@ LOCK_OPTIONS = (
 ELECTION_OPTIONS = "ttl=None, wait_timeout=Ellipsis, retry=None, on_lost='cancel', max_hold=None"
 ADOPT_OPTIONS = "ttl=None, auto_extend=True, on_lost='cancel', max_hold=None, min_hold=None"
 JOB_OPTIONS = (
-    "every=None, cron=None, timezone=None, grace=None, "
+    "every=None, cron=None, timezone=None, misfire_grace=None, "
     "retry=Backoff(initial=1, factor=2, maximum=60, jitter=0.5), ttl=None, max_hold=None"
 )
+LOGIN_OPTIONS = "password=None, credential_provider=None"
 CLIENT_OPTIONS = (
-    "prefix='aiodlock:', ttl=Ellipsis, wait_timeout=None, request_timeout=2.0, label=None, "
-    "observer=None, failover_grace=None, max_stall=None"
+    "prefix='aiodlock:', ttl=None, wait_timeout=None, request_timeout=2.0, label=None, "
+    "observer=None"
 )
 
 
 @pytest.mark.parametrize(
     ("function", "expected"),
     [
-        (LockClient, f"(redis, *, {CLIENT_OPTIONS})"),
+        (LockClient, f"(redis, *, {CLIENT_OPTIONS}, failover_grace=None)"),
         (
             LockClient.from_url,
-            f"(url, *, password=None, credential_provider=None, {CLIENT_OPTIONS})",
+            f"(url, *, {LOGIN_OPTIONS}, {CLIENT_OPTIONS}, failover_grace=None, max_stall=None)",
         ),
+        (LockClient.redlock, f"(nodes, *, fencing=True, {LOGIN_OPTIONS}, {CLIENT_OPTIONS})"),
         (LockClient.lock, f"(self, name, *, {LOCK_OPTIONS}, reentrant=False, min_hold=None)"),
-        (LockClient.all, f"(self, *names, {LOCK_OPTIONS})"),
+        (LockClient.multi_lock, f"(self, *names, {LOCK_OPTIONS})"),
         (LockClient.election, f"(self, name, *, {ELECTION_OPTIONS})"),
         (
             LockClient.adopt,
             f"(self, ticket, *, {ADOPT_OPTIONS})",
         ),
-        (LockClient.run, f"(self, name, work, *, {JOB_OPTIONS})"),
+        (LockClient.run_job, f"(self, name, work, *, {JOB_OPTIONS})"),
         (LockClient.aclose, "async (self)"),
         (MultiLease.check, "(self, min_left=0.0)"),
         (MultiLease.extend, "async (self, ttl=None)"),
         (MultiLease.wait_lost, "async (self)"),
         (Election.leader, "async (self)"),
-        (Term.check, "(self, min_left=0.0)"),
-        (Term.wait_ended, "async (self)"),
         (Lock.acquire, "(self, *, wait_timeout=Ellipsis)"),
         (Lock.try_acquire, "async (self, *, wait_timeout=Ellipsis)"),
         (Lock.inspect, "async (self)"),
@@ -212,7 +210,7 @@ def test_errors_can_be_created_from_a_message_alone(error_class: type[Exception]
 def test_default_ttl_is_capped_at_max_hold(max_hold: float, ttl: float) -> None:
     locks = make_client_with()
     assert locks.lock("n", max_hold=max_hold).ttl == ttl
-    assert locks.reader("n", max_hold=max_hold).ttl == ttl
+    assert locks.read_lock("n", max_hold=max_hold).ttl == ttl
 
 
 @pytest.mark.realtime
@@ -231,12 +229,12 @@ def test_lease_lost_error_describes_the_reason(reason: LostReason) -> None:
 
 
 def test_lock_info_compares_and_copies_votes_and_holders() -> None:
-    vote, holder = Vote("node", "h", 1.0, None), Holder("h", 1.0, 7, "reading")
+    vote, holder = Vote("node", "h", 1.0, None), Holder("h", 1.0, 7, "read")
     info = LockInfo(True, "h", 1.0, 7, 0, (vote,), (holder,))
     assert info != dataclasses.replace(info, votes=())
     assert info != dataclasses.replace(info, holders=())
-    assert dataclasses.asdict(info)["holders"][0]["access"] == "reading"
-    for value in (info, vote, holder, Leader("h", 7)):
+    assert dataclasses.asdict(info)["holders"][0]["access"] == "read"
+    for value in (info, vote, holder):
         assert pickle.loads(pickle.dumps(value)) == value
         with pytest.raises(dataclasses.FrozenInstanceError):
             value.holder = "other"  # type: ignore[misc]
@@ -297,8 +295,8 @@ Constructor: TypeAlias = Callable[[Any], object]
 INVALID_ARGUMENTS: dict[str, tuple[Constructor, str, tuple[object, ...], tuple[object, ...]]] = {
     "name": (make_lock, NAME_ERROR, (None, b"x", 5, ["x"]), ("", "x" * 513, "é" * 257, "\ud800")),
     "name with an address": (make_lock, "the same in every process", (), (NAME_WITH_ADDRESS,)),
-    "all": (
-        lambda v: make_client_with().all("a", v),
+    "multi_lock": (
+        lambda v: make_client_with().multi_lock("a", v),
         "the same in every",
         (),
         (NAME_WITH_ADDRESS,),
@@ -400,7 +398,7 @@ def test_invalid_argument_is_rejected_with_the_allowed_values(argument: str) -> 
 
 
 @pytest.mark.parametrize(
-    "call", ["lock", "all", "election", "reader", "locked", "acquire", "try_acquire"]
+    "call", ["lock", "multi_lock", "election", "read_lock", "locked", "acquire", "try_acquire"]
 )
 def test_unknown_option_is_rejected(call: str) -> None:
     target, args = (make_lock(), ()) if call.endswith("acquire") else (make_client_with(), ("n",))
@@ -491,7 +489,7 @@ async def _has_waiters(locks: LockClient, count: int, name: str = "n") -> bool:
 
 
 async def test_acquire_timeout_reports_the_holder(make_client: MakeClient) -> None:
-    """`LockTimeoutError` reports the holder and the number of waiters, but never the owner token."""
+    """`LockTimeoutError` reports the holder and the waiter count, but never the owner token."""
     async with make_client(label="web-1").lock("n", ttl=20) as lease:
         locks = make_client()
         waiting = [asyncio.create_task(locks.lock("n").acquire()) for _ in range(2)]
@@ -528,7 +526,11 @@ async def test_block_is_not_entered_after_a_timeout(make_client: MakeClient) -> 
         locks = make_client()
         for wait_timeout in (0, 0.1):
             lock = locks.lock("n", wait_timeout=wait_timeout)
-            for entering in (lock, lock.acquire(), locks.all("n", wait_timeout=wait_timeout)):
+            for entering in (
+                lock,
+                lock.acquire(),
+                locks.multi_lock("n", wait_timeout=wait_timeout),
+            ):
                 with pytest.raises(LockTimeoutError):
                     async with entering:
                         pytest.fail("entered")

@@ -29,7 +29,7 @@ async def test_decorators_accept_unresolvable_annotations(locks: LockClient) -> 
         return order
 
     assert await locks.locked("a:{order}")(charge)(1) == 1
-    assert await locks.once("b:{order}", keep=60)(charge)(2) == 2
+    assert await locks.once("b:{order}", result_ttl=60)(charge)(2) == 2
 
 
 @deferred_annotations
@@ -43,9 +43,9 @@ async def test_run_and_partition_accept_unresolvable_annotations(locks: LockClie
         served.put_nowait(name)
         await lease.wait_lost()
 
-    await locks.run("job", work)
+    await locks.run_job("job", work)
     assert await served.get() == "job"
-    async with locks.partition("group", ["a"], serve):
+    async with locks.partitioner("group", ["a"], serve):
         assert await served.get() == "a"
 
 

@@ -27,8 +27,6 @@ from tests.support.timing import approx_s
 
 MODULES = ("", ".sync", ".fastapi", ".fencing", ".otel", ".testing")
 NOT_DURATIONS = {"factor", "jitter", "chance"}
-# These constructors reject every value of the option. It is checked through `from_url()` instead.
-UNSUPPORTED = {("LockClient", "max_stall"), ("sync.LockClient.quorum", "failover_grace")}
 DURATION = timedelta(seconds=40)
 
 
@@ -70,7 +68,7 @@ DURATIONS = list(list_durations())
 
 def test_every_duration_is_annotated_with_timedelta() -> None:
     found = {(path, parameter) for path, parameter, _ in DURATIONS}
-    assert {("LockClient.run", "grace"), ("sync.LockClient.lock", "max_hold")} <= found
+    assert {("LockClient.run_job", "misfire_grace"), ("sync.LockClient.lock", "max_hold")} <= found
     assert [entry for entry in DURATIONS if "timedelta" not in entry[2]] == []
 
 
@@ -89,7 +87,7 @@ async def bind(  # noqa: C901 - one case per class
         arguments = {
             "name": "n",
             "permits": 2,
-            "keep": 1,
+            "result_ttl": 1,
             "work": do_nothing,
             "locks": locks,
             "redis": redis,
@@ -106,14 +104,12 @@ async def bind(  # noqa: C901 - one case per class
                 owner = importlib.import_module(f"aiodlock.{owner_path}".rstrip("."))
             case "LockClient":
                 owner = locks
-            case "Lock" | "ReadLock" | "WriteLock" | "Semaphore":
+            case "Lock" | "Semaphore":
                 owner = locks.lock("n")  # The subclasses inherit the methods that take durations.
             case "Lease":
                 owner = await stack.enter_async_context(locks.lock("n", ttl=99))
             case "MultiLease":
-                owner = await stack.enter_async_context(locks.all("a", "b", ttl=99))
-            case "Term":
-                owner = await stack.enter_async_context(locks.election("n", ttl=99))
+                owner = await stack.enter_async_context(locks.multi_lock("a", "b", ttl=99))
             case "fencing.RedisFence":
                 owner = RedisFence(redis)
             case "sync.LockClient" | "sync.Lock" | "sync.Lease":
@@ -136,11 +132,11 @@ async def call(path: str, parameter: str, value: timedelta, redis: Redis) -> Non
         parameters = inspect.signature(function).parameters
         required = [p.name for p in parameters.values() if p.default is p.empty]
         options = {name: arguments[name] for name in required if name in arguments}
-        options |= {"cron": "0 3 * * *"} if parameter == "grace" else {}
+        options |= {"cron": "0 3 * * *"} if parameter == "misfire_grace" else {}
         names = ["n"] if "names" in required else []
         # A blocking method must not be called on an event loop.
         result = await asyncio.to_thread(function, *names, **options | {parameter: value})
-        if path == "LockClient.run":
+        if path == "LockClient.run_job":
             result.close()
         elif inspect.isawaitable(result):
             result = await result
@@ -158,8 +154,6 @@ async def test_every_duration_accepts_and_validates_a_timedelta(
     redis: Redis, subtests: pytest.Subtests
 ) -> None:
     for path, parameter, _ in DURATIONS:
-        if (path, parameter) in UNSUPPORTED:
-            continue
         with subtests.test(f"{path}({parameter})"):
             value = timedelta(seconds=0.5) if path == "Backoff" else DURATION
             await call(path, parameter, value, redis)

@@ -37,7 +37,7 @@ def block_the_loop(seconds: float) -> None:
 
 
 def make_locks(locks: LockClient, count: int) -> list[Lock]:
-    return [(locks.lock if n % 10 else locks.reader)(f"x{n}") for n in range(count)]
+    return [(locks.lock if n % 10 else locks.read_lock)(f"x{n}") for n in range(count)]
 
 
 async def acquire_many(locks: LockClient, count: int) -> list[Lease]:
@@ -55,7 +55,7 @@ async def stall_until_extended(clients: Iterable[LockClient]) -> None:
     leases = [
         await make_lock(make_lock.__name__, ttl=ttl).acquire()
         for locks in clients
-        for make_lock in (locks.lock, locks.reader)
+        for make_lock in (locks.lock, locks.read_lock)
     ]
     deadlines = {lease: lease._controller.deadline for lease in leases}
 

@@ -62,7 +62,7 @@ async def open_locks(
     factories: dict[str, ClientFactory] = {
         "server": partial(LockClient.from_url, server.url),
         "memory": partial(LockClient.from_url, f"memory://{server_name}"),
-        "quorum": partial(LockClient.quorum, [f"memory://{server_name}{n}" for n in range(3)]),
+        "quorum": partial(LockClient.redlock, [f"memory://{server_name}{n}" for n in range(3)]),
     }
     async with contextlib.AsyncExitStack() as stack:
         clients: list[LockClient] = []
@@ -486,8 +486,8 @@ async def test_reentrant_lock_is_one_acquisition(
         async with lock:
             assert recorder.event_names == ["waiting", "acquired"]
         assert recorder.event_names == ["waiting", "acquired"]
-    async with locks.election("x") as term:
-        assert recorder.last("acquired").fencing_token == term.number
+    async with locks.election("x") as lease:
+        assert recorder.last("acquired").fencing_token == lease.fencing_token
     assert recorder.event_names == ["waiting", "acquired", "released"] * 2
 
 
@@ -496,33 +496,33 @@ async def test_multi_lock_emits_events_for_each_lock(
 ) -> None:
     """If the second lock times out, the release of the first is reported too."""
     ours, other = open_locks(), open_locks()
-    async with ours.all("w", "x"):
+    async with ours.multi_lock("w", "x"):
         pass
     assert sorted(recorder.event_names) == ["acquired"] * 2 + ["released"] * 2 + ["waiting"] * 2
     recorder.events.clear()
     async with other.lock("x"):
         with pytest.raises(LockTimeoutError):
-            async with ours.all("w", "x", wait_timeout=0.05):
+            async with ours.multi_lock("w", "x", wait_timeout=0.05):
                 pass
         await wait_until(lambda: "released" in recorder.event_names)
     emitted = [f"{event_name} {event.name}" for event_name, event in recorder.events]
     assert emitted == ["waiting w", "acquired w", "waiting x", "not_acquired x", "released w"]
 
 
-@pytest.mark.parametrize("kind", ["reader", "writer", "semaphore"])
+@pytest.mark.parametrize("kind", ["read", "write", "semaphore"])
 async def test_shared_lock_emits_events_for_each_holder(
     observed: MakeClient, recorder: RecordingObserver, kind: str
 ) -> None:
     """Each event also carries the lock type."""
     options = {"permits": 1} if kind == "semaphore" else {}
-    lock = getattr(observed(), kind)("x", **options)
+    lock = getattr(observed(), kind if kind == "semaphore" else f"{kind}_lock")("x", **options)
     async with lock as lease:
         assert recorder.last("acquired").holder == lease.holder
         other = await lock.try_acquire()
-        assert (other is not None) == (kind == "reader")
+        assert (other is not None) == (kind == "read")
         if other is not None:
             await other.release()
-    second = ["acquired", "released"] if kind == "reader" else ["not_acquired"]
+    second = ["acquired", "released"] if kind == "read" else ["not_acquired"]
     assert recorder.event_names == ["waiting", "acquired", "waiting", *second, "released"]
     assert {event.kind for _, event in recorder.events} == {kind}
     assert recorder.find_violations() == []
@@ -530,7 +530,7 @@ async def test_shared_lock_emits_events_for_each_holder(
 
 async def test_quorum_without_fencing_has_no_token(recorder: RecordingObserver) -> None:
     urls = [f"memory://unfenced{n}" for n in range(3)]
-    locks = LockClient.quorum(urls, fencing=False, observer=recorder)
+    locks = LockClient.redlock(urls, fencing=False, observer=recorder)
     async with locks, locks.lock("x"):
         assert recorder.last("acquired").fencing_token is None
 
@@ -598,7 +598,7 @@ def test_invalid_observer_is_rejected(observer: Any) -> None:
     for make in (
         partial(LockClient, Redis()),
         partial(LockClient.from_url, "redis://"),
-        partial(LockClient.quorum, [f"redis://127.0.0.1:{port}" for port in (1, 2, 3)]),
+        partial(LockClient.redlock, [f"redis://127.0.0.1:{port}" for port in (1, 2, 3)]),
     ):
         with pytest.raises(TypeError, match=message):
             make(observer=observer)

@@ -17,7 +17,7 @@ from tests.support.cli_runner import run_main
 SECRET = "s3cret"
 CALLS: dict[str, Callable[[Any], object]] = {
     "LockClient": LockClient,
-    "quorum": LockClient.quorum,
+    "redlock": LockClient.redlock,
     "install": lambda value: install(FastAPI(), value),
     "RedisFence": RedisFence,
     "SqlFence": SqlFence,

@@ -211,7 +211,7 @@ async def test_ticket_is_short_url_safe_and_never_logged(
 
 NON_TRANSFERABLE_LOCKS: dict[str, Callable[[LockClient], Any]] = {
     "reentrant": lambda locks: locks.lock("n", reentrant=True),
-    "reader": lambda locks: locks.reader("n"),
+    "read_lock": lambda locks: locks.read_lock("n"),
     "permit": lambda locks: locks.semaphore("n", permits=2),
 }
 
@@ -229,7 +229,7 @@ async def test_reentrant_and_shared_leases_cannot_be_handed_over(
 
 
 async def test_quorum_supports_neither_hand_over_nor_adopt() -> None:
-    async with LockClient.quorum([f"memory://{n}" for n in "abc"]) as locks:
+    async with LockClient.redlock([f"memory://{n}" for n in "abc"]) as locks:
         async with locks.lock("n") as lease:
             with pytest.raises(RuntimeError, match="use one server"):
                 await lease.hand_over(within=1)

@@ -25,8 +25,8 @@ def test_holder_format() -> None:
     ("suffix", "owner_token", "access", "limit"),
     [
         ("", f"{HOLDER}:45", None, 1),
-        (_tokens.READ_SUFFIX, f"{HOLDER}:45r", "reading", 1),
-        (_tokens.WRITE_SUFFIX, f"{HOLDER}:45w", "writing", 1),
+        (_tokens.READ_SUFFIX, f"{HOLDER}:45r", "read", 1),
+        (_tokens.WRITE_SUFFIX, f"{HOLDER}:45w", "write", 1),
         (_tokens.format_semaphore_suffix(12), f"{HOLDER}:45s12", "permit", 12),
     ],
     ids=["exclusive", "read", "write", "semaphore"],

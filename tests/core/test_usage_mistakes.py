@@ -21,7 +21,7 @@ from tests.support.polling import wait_until
 from tests.support.processes.base import run_script
 from tests.support.timing import approx_s
 
-LOCK_METHODS = [("lock", {}), ("reader", {}), ("writer", {}), ("semaphore", {"permits": 1})]
+LOCK_METHODS = [("lock", {}), ("read_lock", {}), ("write_lock", {}), ("semaphore", {"permits": 1})]
 COPY_FUNCTIONS = [copy.copy, copy.deepcopy, pickle.dumps]
 
 
@@ -33,8 +33,8 @@ COPY_FUNCTIONS = [copy.copy, copy.deepcopy, pickle.dumps]
     ("client_class", "method", "options"),
     [
         *((cls, *method) for cls in (LockClient, sync.LockClient) for method in LOCK_METHODS),
-        (LockClient, "all", {}),
-        (sync.LockClient, "all", {}),
+        (LockClient, "multi_lock", {}),
+        (sync.LockClient, "multi_lock", {}),
         (LockClient, "election", {}),
     ],
 )
@@ -101,7 +101,9 @@ async def test_try_acquire_uses_the_wait_timeout_of_the_lock_but_not_of_the_clie
     waited_s: float,
 ) -> None:
     lock = getattr(make_client(wait_timeout=9), method)("n", **options, **lock_options)
-    async with getattr(make_client(), "writer" if method == "reader" else method)("n", **options):
+    async with getattr(make_client(), "write_lock" if method == "read_lock" else method)(
+        "n", **options
+    ):
         await lock.inspect()  # Connect first.
         started_at = asyncio.get_running_loop().time()
         assert await lock.try_acquire(**call_options) is None
@@ -132,7 +134,7 @@ async def test_partitioner_does_not_queue_for_an_item_because_of_its_wait_timeou
     async def serve(item: str) -> None:
         await asyncio.Event().wait()
 
-    async with locks.lock("g:a"), locks.partition("g", ["a"], serve, wait_timeout=60):
+    async with locks.lock("g:a"), locks.partitioner("g", ["a"], serve, wait_timeout=60):
         await asyncio.sleep(5)
         assert (await locks.lock("g:a").inspect()).waiters == 0
 
@@ -207,7 +209,7 @@ def test_copying_a_blocking_lease_raises(function: Callable[[object], object]) -
 
 
 async def test_deadlock_error_of_once_does_not_advise_reentrant(locks: LockClient) -> None:
-    @locks.once("token", keep=5)
+    @locks.once("token", result_ttl=5)
     async def get_token(retry: bool = True) -> str:
         return await get_token(retry=False) if retry else "token"
 

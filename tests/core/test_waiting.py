@@ -7,6 +7,7 @@ import itertools
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -18,7 +19,7 @@ from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.compat import REQUIRES_REDIS_PY_8
 from tests.support.holders import get_subscriber, has_subscription, warm_up
-from tests.support.internals import OutageLogger, RedisBackend, _clock
+from tests.support.internals import OutageLogger, RedisBackend, _clock, _options
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis import traffic
@@ -123,8 +124,9 @@ async def test_wait_timeout_is_honored_during_an_outage(
 ) -> None:
     """`wait_timeout` covers connecting and all requests, plus the time for the last attempt.
 
-    A waiter that recently saw the holder raises LockTimeoutError if it only ran out of time. The others
-    raise ServerUnreachableError and never return None. A single attempt is limited by `request_timeout`.
+    A waiter that recently saw the holder raises LockTimeoutError if it only ran out of time. The
+    others raise ServerUnreachableError and never return None. A single attempt is limited by
+    `request_timeout`.
     """
     # A refused connection is retried, and the last attempt may begin just as the timeout ends.
     single_s = 0.25 + (LAST_ATTEMPT_S if kind == "refusing" else 0)
@@ -378,19 +380,22 @@ async def test_unlimited_wait_fails_only_because_of_an_outage(
     ],
     ids=repr,
 )
-def test_backoff_delay_follows_the_formula(backoff: Backoff, random_value: float) -> None:
+def test_backoff_delay_follows_the_formula(
+    backoff: Backoff, random_value: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Delay k is `min(maximum, initial * factor**k)` times a random value in [1 - jitter, 1]."""
+    monkeypatch.setattr(_options, "random", SimpleNamespace(random=lambda: random_value))
     for k in range(12):
         longest = min(backoff.maximum, backoff.initial * backoff.factor**k)
-        pause = backoff.pause(k, random_value)
+        pause = _options.compute_delay(backoff, k)
         assert pause == pytest.approx(longest * (1 - backoff.jitter * random_value))
         assert longest * (1 - backoff.jitter) <= pause <= longest
 
 
 def test_backoff_delay_is_capped_after_many_attempts() -> None:
     """`factor**k` would overflow during a long wait."""
-    assert Backoff(factor=10, maximum=3, jitter=0).pause(10_000, 0.0) == 3
-    assert Backoff(jitter=0).pause(0, 0.5) == 0.05
+    assert _options.compute_delay(Backoff(factor=10, maximum=3, jitter=0), 10_000) == 3
+    assert _options.compute_delay(Backoff(jitter=0), 0) == 0.05
 
 
 async def test_polling_waiter_follows_its_backoff_schedule(
@@ -553,13 +558,13 @@ async def test_waiters_poll_and_warn_once_if_subscribe_is_denied(
     assert len(warnings) == 1
 
 
-@pytest.mark.parametrize("kind", ["lock", "writer"])
+@pytest.mark.parametrize("kind", ["lock", "write_lock"])
 @pytest.mark.realtime
 async def test_try_acquire_gets_a_free_lock_behind_many_dead_waiters(
     locks: LockClient, redis: Redis, kind: str
 ) -> None:
     """One script call removes only some of the dead waiters, so the client repeats the call."""
-    suffix = "w" if kind == "writer" else ""
+    suffix = "w" if kind == "write_lock" else ""
     dead = {f"gone:{'0' * 32}:{n}{suffix}": n for n in range(1, 251)}
     await redis.zadd(f"{key_for('a')}:queue", dead)
     await redis.zadd(f"{key_for('a')}:alive", dead)
@@ -812,7 +817,7 @@ async def test_outage_is_logged_once_with_the_address_and_the_cause(
 ) -> None:
     """Otherwise a wrong host name would look like a busy lock until the wait times out."""
     urls = [f"redis://localhost:{port}" for port in range(1, count + 1)]
-    client = LockClient.from_url(urls[0]) if count == 1 else LockClient.quorum(urls)
+    client = LockClient.from_url(urls[0]) if count == 1 else LockClient.redlock(urls)
     async with client as locks:
         waits = (locks.lock(f"{n}").acquire(wait_timeout=8) for n in range(5))
         errors = await asyncio.gather(*waits, return_exceptions=True)

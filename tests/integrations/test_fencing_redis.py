@@ -84,11 +84,11 @@ async def test_claim_by_a_term_rejects_the_previous_leader(fence: RedisFence) ->
     async with LockClient.from_url("memory://") as locks:
         async with locks.election(NAME) as previous:
             await fence.claim(previous)
-        async with locks.election(NAME) as term:
-            await fence.claim(term)
+        async with locks.election(NAME) as lease:
+            await fence.claim(lease)
             with pytest.raises(StaleFenceError) as caught:
                 await fence.write(previous)
-    assert (caught.value.name, caught.value.stored_token) == (NAME, term.number)
+    assert (caught.value.name, caught.value.stored_token) == (NAME, lease.fencing_token)
 
 
 @pytest.mark.parametrize("late", [FIRST, SECOND])

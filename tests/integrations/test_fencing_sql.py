@@ -531,7 +531,7 @@ async def test_claim_rejects_nul_in_name_and_non_lease_argument() -> None:
     with contextlib.closing(sqlite3.connect(":memory:")) as connection:
         with pytest.raises(ValueError, match="NUL"):
             await fence.claim(connection, Grant("a\0b", 1))
-        with pytest.raises(TypeError, match="must be a Lease, a Term or a Grant"):
+        with pytest.raises(TypeError, match="must be a Lease or a Grant"):
             await fence.claim(connection, NAME)  # type: ignore[arg-type]
 
 

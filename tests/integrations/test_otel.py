@@ -164,7 +164,7 @@ async def test_span_of_failed_job_records_exception(
         if not telemetry.exporter.get_finished_spans()[1:]:
             raise ValueError("no disk")
 
-    await locks.run("x", work, retry=Backoff(initial=0.01))
+    await locks.run_job("x", work, retry=Backoff(initial=0.01))
     failed, succeeded = telemetry.spans("aiodlock.lock.hold")
     assert failed.status.description == "no disk"
     assert [event.name for event in failed.events] == ["exception"]

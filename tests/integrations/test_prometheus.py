@@ -61,7 +61,7 @@ async def scrape_after_incidents(make_client: MakeClient) -> list[Sample]:
             async with locks.lock(name) as lease:
                 await lease.extend()
                 assert await locks.lock(name).try_acquire(wait_timeout=wait_s) is None
-        job = asyncio.create_task(locks.run("report", fail_once))
+        job = asyncio.create_task(locks.run_job("report", fail_once))
         await has_failed.wait()
         await asyncio.sleep(1)
         job.cancel()

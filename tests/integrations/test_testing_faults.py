@@ -30,7 +30,7 @@ async def run_until_lost(lock: Any, body: Any = wait_for_cancellation) -> LostRe
     return None
 
 
-@pytest.mark.parametrize("kind", ["lock", "reader", "election", "all"])
+@pytest.mark.parametrize("kind", ["lock", "read_lock", "election", "multi_lock"])
 async def test_lose_lease_waits_for_acquisition_then_cancels_block(
     locks: LockClient, kind: str
 ) -> None:

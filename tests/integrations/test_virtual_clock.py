@@ -43,7 +43,7 @@ async def test_periodic_job_runs_on_schedule(aiodlock_client: LockClient) -> Non
         starts.append(time.time() - started)
 
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(aiodlock_client.run("job", work, every=60), 150)
+        await asyncio.wait_for(aiodlock_client.run_job("job", work, every=60), 150)
     assert starts == pytest.approx([0, 60, 120], abs=0.02)
 
 

@@ -1,4 +1,4 @@
-"""Tests for `LockClient.run(cron=...)`."""
+"""Tests for `LockClient.run_job(cron=...)`."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ class CronService:
                 self._is_running = False
 
         token = self._skew_s.set(skew_s)
-        job = (locks or self._make_client()).run("n", work, cron=cron, **options)
+        job = (locks or self._make_client()).run_job("n", work, cron=cron, **options)
         self.tasks.append(asyncio.create_task(job))
         self._skew_s.reset(token)
         return self.tasks[-1]
@@ -199,26 +199,26 @@ async def test_changed_schedule_applies_at_once_during_a_rolling_restart(
     service: CronService,
 ) -> None:
     """At 04:00, the old and the new schedule share a tick."""
-    service.start_three(HOURLY, grace=60)
+    service.start_three(HOURLY, misfire_grace=60)
     for old, moment in zip(service.tasks[:], ["03:05", "03:35", "04:05"], strict=True):
         await service.run_until(moment)
         old.cancel()
-        service.start("*/20 * * * *", grace=60)
+        service.start("*/20 * * * *", misfire_grace=60)
     await service.run_until("04:25")
     assert service.ticks == ["03:00", "03:20", "03:40", "04:00", "04:20"]
     assert max(service.delays_s) < 0.01
 
 
-async def test_change_to_a_sparser_schedule_with_a_long_grace_repeats_no_tick(
+async def test_change_to_a_sparser_schedule_with_a_long_misfire_grace_repeats_no_tick(
     service: CronService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The hourly schedule keeps the record of 03:00 for 25 hours, but the tick stays due longer."""
     monkeypatch.setattr(_cron_runner, "_CLOCK_CHECK_INTERVAL_S", 86_400)
-    service.start(HOURLY, grace=60)
+    service.start(HOURLY, misfire_grace=60)
     for moment in ("03:05", "2030-01-03T03:00Z"):
         await service.run_until(moment)
         await service.stop()
-        service.start("0 3 1 * *", grace=3 * 86_400)
+        service.start("0 3 1 * *", misfire_grace=3 * 86_400)
     await asyncio.sleep(60)
     assert service.ticks == ["03:00"]
 
@@ -226,7 +226,7 @@ async def test_change_to_a_sparser_schedule_with_a_long_grace_repeats_no_tick(
 async def test_instance_that_cannot_renew_a_record_does_not_block_the_others(
     service: CronService, locks: LockClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With a long grace, a new instance writes the last record again. The server denies that."""
+    """With a long `misfire_grace`, a new instance rewrites the last record, which is denied."""
     write = TickRecords.write
 
     async def write_or_deny(records: Any, backend: Any, *args: Any, **options: Any) -> None:
@@ -235,19 +235,22 @@ async def test_instance_that_cannot_renew_a_record_does_not_block_the_others(
         await write(records, backend, *args, **options)
 
     monkeypatch.setattr(TickRecords, "write", write_or_deny)
-    service.start(EVERY_MINUTE, grace=2 * 86_400)
+    service.start(EVERY_MINUTE, misfire_grace=2 * 86_400)
     await service.run_until("02:59:40")
-    service.start(EVERY_MINUTE, locks, grace=2 * 86_400, ttl=5)
+    service.start(EVERY_MINUTE, locks, misfire_grace=2 * 86_400, ttl=5)
     await service.run_until("03:01:30")
     assert service.ticks == ["02:59", "03:00", "03:01"]
 
 
-@pytest.mark.parametrize(("grace", "expected"), [(60, ["03:00"]), (20, [])])
-async def test_first_deployment_runs_a_tick_only_within_grace(
-    service: CronService, caplog: pytest.LogCaptureFixture, grace: float, expected: list[str]
+@pytest.mark.parametrize(("misfire_grace", "expected"), [(60, ["03:00"]), (20, [])])
+async def test_first_deployment_runs_a_tick_only_within_misfire_grace(
+    service: CronService,
+    caplog: pytest.LogCaptureFixture,
+    misfire_grace: float,
+    expected: list[str],
 ) -> None:
     service.set_clock("03:00:30")
-    service.start_three(HOURLY, grace=grace)
+    service.start_three(HOURLY, misfire_grace=misfire_grace)
     await asyncio.sleep(5)
     assert (service.ticks, logged_warnings(caplog)) == (expected, [])
 
@@ -256,7 +259,7 @@ async def test_first_deployment_runs_a_tick_only_within_grace(
     ("outage_s", "expected", "skipped"),
     [(20, ["03:00", "03:01"], set()), (40, ["03:01"], {"Job 'n' skipped the run due at 03:00"})],
 )
-async def test_tick_during_an_outage_runs_only_within_grace(
+async def test_tick_during_an_outage_runs_only_within_misfire_grace(
     service: CronService,
     server: LockServer,
     caplog: pytest.LogCaptureFixture,
@@ -264,7 +267,7 @@ async def test_tick_during_an_outage_runs_only_within_grace(
     expected: list[str],
     skipped: set[str],
 ) -> None:
-    service.start_three(EVERY_MINUTE, grace=25)
+    service.start_three(EVERY_MINUTE, misfire_grace=25)
     await service.run_until("02:59:59")
     server.pause()
     await asyncio.sleep(outage_s)
@@ -277,7 +280,7 @@ async def test_only_the_latest_tick_runs_after_an_overrun(
     service: CronService, caplog: pytest.LogCaptureFixture
 ) -> None:
     service.body = lambda _: asyncio.sleep(190 if len(service.runs) == 1 else 0)
-    service.start(EVERY_MINUTE, grace=20)
+    service.start(EVERY_MINUTE, misfire_grace=20)
     await service.run_until("03:04:30")
     assert service.ticks == ["03:00", "03:03", "03:04"]
     assert skip_warnings(caplog) == {"Job 'n' skipped the runs due from 03:01 to 03:02"}
@@ -324,11 +327,13 @@ async def test_job_follows_a_clock_that_jumps_ahead_and_back(
 # Failures.
 
 
-async def test_failed_tick_is_retried_across_instances_until_grace_ends(
+async def test_failed_tick_is_retried_across_instances_until_misfire_grace_ends(
     service: CronService, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     service.body = lambda _: asyncio.sleep(1 / 0)
-    service.start_three(HOURLY, grace=20, retry=Backoff(initial=8, factor=1, maximum=8, jitter=0))
+    service.start_three(
+        HOURLY, misfire_grace=20, retry=Backoff(initial=8, factor=1, maximum=8, jitter=0)
+    )
     await service.run_until("03:00:21")
     assert service.ticks == ["03:00"] * 3
     assert service.delays_s == pytest.approx([0, 8, 16], abs=0.02)
@@ -337,13 +342,13 @@ async def test_failed_tick_is_retried_across_instances_until_grace_ends(
 
 
 @pytest.mark.parametrize("fault", ["cancellation", "partition"])
-async def test_waiting_instance_takes_over_a_run_that_has_lasted_longer_than_grace(
+async def test_waiting_instance_takes_over_a_run_that_has_lasted_longer_than_misfire_grace(
     service: CronService, make_client: MakeClient, proxy: ChaosProxy, fault: str
 ) -> None:
     service.body = lambda _: asyncio.sleep(60)
-    first = service.start(HOURLY, make_client(proxy.url), grace=3, ttl=6, skew_s=0.5)
+    first = service.start(HOURLY, make_client(proxy.url), misfire_grace=3, ttl=6, skew_s=0.5)
     for _ in range(2):
-        service.start(HOURLY, grace=3, ttl=6)
+        service.start(HOURLY, misfire_grace=3, ttl=6)
     await service.run_until("03:00:40")
     if fault == "cancellation":
         first.cancel()
@@ -355,7 +360,7 @@ async def test_waiting_instance_takes_over_a_run_that_has_lasted_longer_than_gra
     assert 40 <= service.delays_s[1] < 47
 
 
-async def test_run_that_fails_after_grace_is_not_repeated_by_the_waiting_instances(
+async def test_run_that_fails_after_misfire_grace_is_not_repeated_by_the_waiting_instances(
     service: CronService,
 ) -> None:
     async def fail_late(_: object) -> None:
@@ -363,7 +368,7 @@ async def test_run_that_fails_after_grace_is_not_repeated_by_the_waiting_instanc
         raise OSError("disk full")
 
     service.body = fail_late
-    service.start_three(HOURLY, grace=3)
+    service.start_three(HOURLY, misfire_grace=3)
     await service.run_until("03:02:00")
     assert service.ticks == ["03:00"]
 
@@ -372,7 +377,7 @@ async def test_outage_during_a_run_does_not_let_a_waiting_instance_start_it_late
     service: CronService, server: Any
 ) -> None:
     service.body = lambda _: asyncio.sleep(60)
-    service.start_three(HOURLY, grace=3, ttl=6)
+    service.start_three(HOURLY, misfire_grace=3, ttl=6)
     await service.run_until("03:00:10")
     server.kill()
     await service.run_until("03:01:00")
@@ -383,7 +388,7 @@ async def test_outage_during_a_run_does_not_let_a_waiting_instance_start_it_late
 
 async def test_waiting_for_one_run_does_not_let_the_next_start_late(service: CronService) -> None:
     service.body = lambda _: asyncio.sleep(70)
-    service.start_three(EVERY_MINUTE, grace=3)
+    service.start_three(EVERY_MINUTE, misfire_grace=3)
     await service.run_until("03:01:50")
     assert service.ticks == ["03:00"]
 
@@ -392,7 +397,7 @@ async def test_hung_run_is_logged_once_when_the_next_tick_is_skipped(
     service: CronService, caplog: pytest.LogCaptureFixture
 ) -> None:
     service.body = lambda _: asyncio.Event().wait()
-    service.start_three(EVERY_MINUTE, grace=5)
+    service.start_three(EVERY_MINUTE, misfire_grace=5)
     await service.run_until("03:01:04")
     assert logged_warnings(caplog) == []
     await service.run_until("03:04:00")
@@ -411,9 +416,9 @@ async def test_retry_delay_does_not_delay_the_next_tick(service: CronService) ->
 
 
 async def test_retry_delay_starts_over_at_each_tick(service: CronService) -> None:
-    """Otherwise, the delay grows beyond `grace`, and later ticks are never retried."""
+    """Otherwise, the delay grows beyond `misfire_grace`, and later ticks are never retried."""
     service.body = lambda _: asyncio.sleep(1 / 0)
-    service.start(EVERY_MINUTE, grace=10, retry=Backoff(initial=2, maximum=60, jitter=0))
+    service.start(EVERY_MINUTE, misfire_grace=10, retry=Backoff(initial=2, maximum=60, jitter=0))
     await service.run_until("03:01:30")
     assert service.delays_s == pytest.approx([0, 2, 6] * 2, abs=0.1)
 
@@ -552,7 +557,7 @@ async def test_failure_to_write_a_record_keeps_the_previous_one(
     async def crash(*args: object) -> None:
         raise RuntimeError("crashed after deleting the older record")
 
-    first = service.start(EVERY_MINUTE, locks, grace=20)
+    first = service.start(EVERY_MINUTE, locks, misfire_grace=20)
     await service.run_until("03:01:30")
     with monkeypatch.context() as patch:
         patch.setattr(TickRecords, "_create", crash)
@@ -568,8 +573,8 @@ async def test_stale_records_on_redlock_nodes_are_replaced(
     service: CronService, nodes: QuorumNodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Each node in turn misses a tick, and so keeps a record that the other nodes have replaced."""
-    async with LockClient.quorum([proxy.url for proxy in nodes.proxies[:3]]) as locks:
-        service.start(EVERY_MINUTE, locks, grace=20)
+    async with LockClient.redlock([proxy.url for proxy in nodes.proxies[:3]]) as locks:
+        service.start(EVERY_MINUTE, locks, misfire_grace=20)
         await service.run_until("03:01:30")
         for proxy in nodes.proxies[:3] * 2:
             proxy.black_hole()
@@ -612,7 +617,7 @@ async def test_cron_job_cancelled_at_any_step_records_exactly_the_completed_runs
         service.set_clock("03:00")
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(0.5):
-                await locks.run("n", work, cron=HOURLY)
+                await locks.run_job("n", work, cron=HOURLY)
 
     async def after() -> None:
         keys = await leftover_keys(redis, ignore_tombstones=True)
@@ -643,7 +648,7 @@ async def test_records_expire_and_are_hidden_from_observers(
     service: CronService, make_client: MakeClient, redis: Redis
 ) -> None:
     observer = RecordingObserver()
-    service.start(EVERY_MINUTE, make_client(observer=observer), grace=20)
+    service.start(EVERY_MINUTE, make_client(observer=observer), misfire_grace=20)
     await service.run_until("03:03:30")
     assert await leftover_keys(redis, ignore_tombstones=True) == RECORD_KEYS
     assert all(0 < ttl_ms <= 86_460_000 for ttl_ms in (await get_ttls(redis)).values())
@@ -710,7 +715,7 @@ def test_only_utc_works_without_a_time_zone_database(monkeypatch: pytest.MonkeyP
 
 
 def test_due_tick_is_found_among_millions() -> None:
-    due = CronSchedule("*/2 * * * * *", None).find_due(0, 1_000_000_001.5, grace=2)
+    due = CronSchedule("*/2 * * * * *", None).find_due(0, 1_000_000_001.5, misfire_grace=2)
     assert due == (1_000_000_000, (2, 999_999_998))
 
 
@@ -742,10 +747,10 @@ def test_timezone_may_be_an_object_and_defaults_to_utc(zone: object, utc_hour: i
             for zone in ("Mars/Olympus", "", "Asia", "/etc/passwd")
         ],
         ({"timezone": 8}, TypeError, "such as 'Asia/Shanghai'"),
-        ({"grace": 0}, ValueError, "grace .* at least 1"),
-        ({"grace": 367 * 86_400}, ValueError, "grace .* at most"),
+        ({"misfire_grace": 0}, ValueError, "misfire_grace .* at least 1"),
+        ({"misfire_grace": 367 * 86_400}, ValueError, "misfire_grace .* at most"),
         ({"every": 60}, ValueError, "not both"),
-        ({"cron": None, "grace": 60}, ValueError, "only be used with 'cron'"),
+        ({"cron": None, "misfire_grace": 60}, ValueError, "only be used with 'cron'"),
         ({"cron": None, "timezone": "UTC"}, ValueError, "only be used with 'cron'"),
         ({"name": "x" * 507}, ValueError, "at most 506"),
     ],
@@ -755,4 +760,4 @@ def test_invalid_arguments_are_rejected_at_the_call(
 ) -> None:
     valid: dict[str, Any] = {"name": "n", "work": Lease.wait_lost, "cron": HOURLY}
     with pytest.raises(error, match=message):
-        _ = LockClient.from_url("redis://unused").run(**valid | arguments)
+        _ = LockClient.from_url("redis://unused").run_job(**valid | arguments)

@@ -77,11 +77,11 @@ async def test_denial_at_startup_is_logged_and_raised(
 ) -> None:
     await account.set_enabled(False)
     with pytest.raises(PermissionDeniedError):
-        await account.locks.run("n", Lease.wait_lost, every=60)
+        await account.locks.run_job("n", Lease.wait_lost, every=60)
     with pytest.raises(PermissionDeniedError):
-        await account.locks.run("c", Lease.wait_lost, cron="0 0 29 2 *")
+        await account.locks.run_job("c", Lease.wait_lost, cron="0 0 29 2 *")
     with pytest.raises(PermissionDeniedError):
-        await account.locks.partition("bots", ["a"], serve).__aenter__()
+        await account.locks.partitioner("bots", ["a"], serve).__aenter__()
     errors = [r.getMessage().partition(":")[0] for r in caplog.records if r.levelname == "ERROR"]
     assert errors == ["Job 'n' stopped", "Job 'c' stopped", "Partitioner 'bots' stopped"]
 
@@ -99,14 +99,14 @@ async def test_jobs_and_partitioners_continue_after_a_denial(
         return (await locks.lock("standby").inspect()).waiters == 1
 
     async with (
-        locks.partition("bots", names, serve, refresh=0.1) as partitioner,
+        locks.partitioner("bots", names, serve, refresh=0.1) as partitioner,
         asyncio.TaskGroup() as jobs,
     ):
         async with account.admin.lock("standby"):
-            periodic = jobs.create_task(locks.run("periodic", work, every=0.1))
+            periodic = jobs.create_task(locks.run_job("periodic", work, every=0.1))
             # A cron job that is denied just after a run tries to record its tick for one TTL.
-            cron = jobs.create_task(locks.run("cron", work, cron="* * * * * *", ttl=1))
-            jobs.create_task(locks.run("standby", work))
+            cron = jobs.create_task(locks.run_job("cron", work, cron="* * * * * *", ttl=1))
+            jobs.create_task(locks.run_job("standby", work))
             await wait_until(is_standing_by)
             await wait_until(lambda: len(set(runs)) == 2 and partitioner.owned)
             await account.set_enabled(False)
@@ -130,7 +130,7 @@ async def test_result_and_cooldown_are_stored_after_a_denial(account: Account) -
         return ((await account.admin.lock("tick").inspect()).ttl_left or 0) > 60
 
     async with account.locks.lock("tick", min_hold=3600):
-        assert await account.locks.once("n", keep=60)(work)("first") == "first"
+        assert await account.locks.once("n", result_ttl=60)(work)("first") == "first"
     await account.set_enabled(True)
-    assert await account.admin.once("n", keep=60)(work)("second") == "first"
+    assert await account.admin.once("n", result_ttl=60)(work)("second") == "first"
     await wait_until(has_cooldown)

@@ -1,4 +1,4 @@
-"""Tests for `LockClient.run()`: scheduling, failures, lease loss and cancellation."""
+"""Tests for `LockClient.run_job()`: scheduling, failures, lease loss and cancellation."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class JobService:
             finally:
                 self.active_runs -= 1
 
-        self.tasks.append(asyncio.create_task(locks.run("n", work, **options)))
+        self.tasks.append(asyncio.create_task(locks.run_job("n", work, **options)))
         return self.tasks[-1]
 
     async def wait_for_runs(self, times: int, limit_s: float = 10) -> None:
@@ -457,7 +457,7 @@ async def test_shorter_interval_does_not_break_a_running_job(
 
 @pytest.mark.realtime  # On the virtual clock all nodes would generate the same fencing token.
 async def test_cooldown_is_broken_although_quorum_nodes_store_different_values() -> None:
-    async with LockClient.quorum([f"memory://break-{n}" for n in "abc"], fencing=False) as locks:
+    async with LockClient.redlock([f"memory://break-{n}" for n in "abc"], fencing=False) as locks:
         async with locks.lock("job", min_hold=3600):
             pass
         assert await locks.lock("job").break_lock()
@@ -465,7 +465,7 @@ async def test_cooldown_is_broken_although_quorum_nodes_store_different_values()
 
 
 async def test_unchanged_interval_is_not_shortened_without_fencing(service: JobService) -> None:
-    async with LockClient.quorum([f"memory://job-{n}" for n in "abc"], fencing=False) as locks:
+    async with LockClient.redlock([f"memory://job-{n}" for n in "abc"], fencing=False) as locks:
         service.start(locks, every=40)
         await asyncio.sleep(85)
     assert len(service.gaps) == 2
@@ -549,12 +549,12 @@ async def test_job_cancelled_at_any_step_leaves_no_state(locks: LockClient, redi
             active_runs -= 1
 
     async def run_once() -> None:
-        await locks.run("n", work)
+        await locks.run_job("n", work)
 
     async def every() -> None:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.05):
-                await locks.run("n", work, every=20)
+                await locks.run_job("n", work, every=20)
         # Deliver a cancellation that arrived at the same time as the timeout.
         await asyncio.sleep(0)
 
@@ -590,13 +590,13 @@ async def test_job_cancelled_at_any_step_leaves_no_state(locks: LockClient, redi
 def test_invalid_arguments_are_rejected_immediately(
     arguments: dict[str, Any], error: type[Exception], message: str
 ) -> None:
-    """`run()` raises when it is called, before its result is awaited."""
+    """`run_job()` raises when it is called, before its result is awaited."""
 
     async def work(lease: Lease) -> None: ...
 
     locks = LockClient.from_url("memory://")
     with pytest.raises(error, match=message):
-        _ = locks.run(**{"name": "n", "work": work, **arguments})
+        _ = locks.run_job(**{"name": "n", "work": work, **arguments})
     if asyncio.iscoroutine(arguments.get("work")):
         arguments["work"].close()
 
@@ -612,7 +612,7 @@ async def test_work_may_be_any_async_callable(locks: LockClient) -> None:
         received.append(label)
 
     for each in (Work(), Work().__call__, functools.partial(work, "more")):
-        await locks.run("n", each)
+        await locks.run_job("n", each)
     assert received == ["n", "n", "more"]
 
 
@@ -642,10 +642,10 @@ async def test_work_receives_the_lease_only_if_its_signature_asks_for_it(locks: 
     works: list[Any] = [no_arguments, other_default, optional_lease, any_arguments, keyword_only]
     works += [functools.partial(other_default, 7), functools.partial(lease_last, days=7)]
     for work in [*works, lease_last]:
-        await locks.run("n", work)
+        await locks.run_job("n", work)
     assert received == [{}, 30, Lease, 1, Lease, 7, (7, Lease), (30, Lease)]
     with pytest.raises(TypeError, match=r"one argument \(the lease\) or no arguments"):
-        await locks.run("n", missing_argument)  # type: ignore[arg-type]
+        await locks.run_job("n", missing_argument)  # type: ignore[arg-type]
 
 
 # Multiple processes.
@@ -687,7 +687,7 @@ async def test_run_is_logged_once_if_it_outlasts_two_intervals(
     async def work() -> None:
         await asyncio.sleep(next(durations))
 
-    job = asyncio.create_task(locks.run("n", work, every=10))
+    job = asyncio.create_task(locks.run_job("n", work, every=10))
     await asyncio.sleep(49)
     assert traffic.logged_warnings(caplog) == []
     await asyncio.sleep(100)

@@ -1,4 +1,4 @@
-"""Tests for acquiring several locks together with `LockClient.all()`."""
+"""Tests for acquiring several locks together with `LockClient.multi_lock()`."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ def assert_not_cancelled() -> None:
 
 
 async def enter_multi_lock(locks: LockClient, **options: Any) -> list[float]:
-    async with locks.all("a", "b", **options) as leases:
+    async with locks.multi_lock("a", "b", **options) as leases:
         return [lease.ttl for lease in leases.values()]
 
 
 async def assert_times_out(locks: LockClient, *names: str, wait_timeout: float) -> LockTimeoutError:
     with pytest.raises(LockTimeoutError) as timeout:
-        async with locks.all(*names, wait_timeout=wait_timeout):
+        async with locks.multi_lock(*names, wait_timeout=wait_timeout):
             pytest.fail("entered")
     return timeout.value
 
@@ -66,7 +66,7 @@ async def assert_times_out(locks: LockClient, *names: str, wait_timeout: float) 
 async def test_locks_are_acquired_in_byte_order(locks: LockClient, redis: Redis) -> None:
     """The order does not depend on the arguments, and programs in any language can reproduce it."""
     names = ["b", "a", "ä", "Z", "a", "\U0001f512", "\uffff", "{1}"]
-    all_locks = locks.all(*names)
+    all_locks = locks.multi_lock(*names)
     assert all_locks.names == ("Z", "a", "b", "{1}", "ä", "\uffff", "\U0001f512")
     async with all_locks as leases:
         assert tuple(leases) == all_locks.names
@@ -89,7 +89,7 @@ async def test_opposite_argument_orders_do_not_deadlock(
     async def work(locks: LockClient, *names: str) -> None:
         nonlocal inside, done
         for _ in range(20):
-            async with locks.all(*names):
+            async with locks.multi_lock(*names):
                 inside += 1
                 assert inside == 1
                 await asyncio.sleep(0)
@@ -113,7 +113,7 @@ async def test_timeout_on_one_lock_releases_the_others(locks: LockClient, redis:
             assert timeout.name == "b"
             assert stopwatch.elapsed_s == approx_s(wait_timeout)
             await wait_until(lambda: holds_exactly(redis, "b", "d"), RESOLUTION_S)
-    async with locks.all("a", "b", "c", wait_timeout=0) as leases:
+    async with locks.multi_lock("a", "b", "c", wait_timeout=0) as leases:
         assert len(leases) == 3
 
 
@@ -164,14 +164,14 @@ async def test_error_on_one_lock_releases_the_others(locks: LockClient, redis: R
         with pytest.raises(RuntimeError, match="already holds lock 'b'"):
             await enter_multi_lock(locks)
         await wait_until(lambda: holds_exactly(redis, "b"), RESOLUTION_S)
-    async with locks.all("a", "b"):
+    async with locks.multi_lock("a", "b"):
         with pytest.raises(RuntimeError, match="already holds lock 'a'"):
             await locks.lock("a").acquire()
 
 
 async def test_multi_lock_can_be_shared_by_tasks(locks: LockClient, redis: Redis) -> None:
     """Each entry gets its own leases. A block may exit in another task, as in an async fixture."""
-    pair = locks.all("a", "b")
+    pair = locks.multi_lock("a", "b")
 
     async def work() -> dict[str, int]:
         async with pair as leases:
@@ -212,7 +212,7 @@ def test_invalid_arguments_are_rejected_at_construction(
     locks: LockClient, names: Any, options: Any, error: type[Exception], message: str
 ) -> None:
     with pytest.raises(error, match=message):
-        locks.all(*names, **options)
+        locks.multi_lock(*names, **options)
 
 
 async def test_lock_options_apply_to_every_lock(make_client: MakeClient, redis: Redis) -> None:
@@ -232,7 +232,7 @@ async def test_losing_one_lease_cancels_block_and_releases_the_others(
 ) -> None:
     cancels, started = 0, time.monotonic()
     with pytest.raises(LeaseLostError) as lost:
-        async with locks.all("a", "b", "c", ttl=0.3) as leases:
+        async with locks.multi_lock("a", "b", "c", ttl=0.3) as leases:
             watching = asyncio.create_task(leases.wait_lost())
             await redis.delete(key_for("b"))
             try:
@@ -258,7 +258,7 @@ async def test_loss_detected_by_extend_does_not_cancel_the_task(
     locks: LockClient, redis: Redis
 ) -> None:
     with pytest.raises(LeaseLostError):
-        async with locks.all("a", "b") as leases:
+        async with locks.multi_lock("a", "b") as leases:
             await redis.delete(key_for("a"))
             with pytest.raises(LeaseLostError, match="'a'"):
                 await leases.extend()
@@ -273,7 +273,7 @@ async def test_losing_all_leases_cancels_only_once(
     locks = make_client(proxy.url, request_timeout=0.2)
     cancels = 0
     with pytest.raises(LeaseLostError) as lost:
-        async with locks.all("a", "b", "c", ttl=0.3):
+        async with locks.multi_lock("a", "b", "c", ttl=0.3):
             proxy.black_hole()
             try:
                 await wait_for_cancellation()
@@ -306,7 +306,7 @@ async def test_losing_a_lease_aborts_the_wait_for_the_next_lock(
 
 async def test_on_lost_raise_lets_the_block_finish(locks: LockClient, redis: Redis) -> None:
     with pytest.raises(LeaseLostError) as lost:
-        async with locks.all("a", "b", ttl=0.3, on_lost="raise") as leases:
+        async with locks.multi_lock("a", "b", ttl=0.3, on_lost="raise") as leases:
             await redis.delete(key_for("a"))
             await wait_until(lambda: leases["a"].state == "lost", 0.3 / 3 + RESOLUTION_S)
             await asyncio.sleep(0.01)
@@ -320,7 +320,7 @@ async def test_loss_detected_by_extend_is_reported_again_on_exit(
 ) -> None:
     """If the block raises an error of its own, the loss is added to that error as a note."""
     with pytest.raises(LeaseLostError) as at_the_end:
-        async with locks.all("a", "b") as leases:
+        async with locks.multi_lock("a", "b") as leases:
             assert 39 < await leases.extend(40) <= 40
             assert await redis.pttl(key_for("a")) > 39_000 < await redis.pttl(key_for("b"))
             await redis.delete(key_for("b"))
@@ -329,7 +329,7 @@ async def test_loss_detected_by_extend_is_reported_again_on_exit(
             await asyncio.sleep(0.01)
     assert at_the_call.value.name == at_the_end.value.name == "b"
     with pytest.raises(ValueError, match="user error") as raised:
-        async with locks.all("a", "b") as leases:
+        async with locks.multi_lock("a", "b") as leases:
             await redis.delete(key_for("b"))
             with pytest.raises(LeaseLostError):
                 await leases.extend()
@@ -340,7 +340,7 @@ async def test_loss_detected_by_extend_is_reported_again_on_exit(
 
 async def test_check_names_the_lease_with_too_little_time(locks: LockClient) -> None:
     """The failed check does not mark any lease as lost."""
-    async with locks.all("a", "b", ttl=5) as leases:
+    async with locks.multi_lock("a", "b", ttl=5) as leases:
         await leases["a"].extend(60)
         with pytest.raises(LeaseLostError) as short:
             leases.check(min_left=10)
@@ -349,7 +349,7 @@ async def test_check_names_the_lease_with_too_little_time(locks: LockClient) -> 
 
 
 async def test_releasing_one_lease_early_is_not_a_loss(locks: LockClient, redis: Redis) -> None:
-    async with locks.all("a", "b") as leases:
+    async with locks.multi_lock("a", "b") as leases:
         watching = asyncio.create_task(leases.wait_lost())
         await asyncio.sleep(0)
         assert await leases["a"].release() is True
@@ -368,7 +368,7 @@ async def test_release_is_retried_after_a_lost_reply(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """The lost reply is not mistaken for a lost lease."""
-    async with make_client(proxy.url).all("a", "b", "c"):
+    async with make_client(proxy.url).multi_lock("a", "b", "c"):
         fault = traffic.drop_script_replies(proxy)
     assert fault.hits == 1
     assert await is_clean(redis, ignore_tombstones=True)
@@ -380,7 +380,7 @@ async def test_release_timeout_logs_a_warning_for_each_lock(
     """The releases are sent concurrently, so together they take one request timeout."""
     locks = make_client(proxy.url, request_timeout=0.3)
     with caplog.at_level(logging.WARNING, "aiodlock"):
-        async with locks.all("a", "b", "c", "d"):
+        async with locks.multi_lock("a", "b", "c", "d"):
             proxy.black_hole()
             started = time.monotonic()
     assert_elapsed(started, 0.3)
@@ -396,7 +396,7 @@ async def test_aclose_cancels_block_once_and_releases_all_locks(
     inside, cancels = asyncio.Event(), list[str]()
 
     async def work() -> None:
-        async with locks.all("a", "b"):
+        async with locks.multi_lock("a", "b"):
             inside.set()
             try:
                 await wait_for_cancellation()
@@ -419,7 +419,7 @@ async def test_closing_a_generator_or_coroutine_releases_all_locks(
     """A closed generator can still await, but a closed coroutine must release in the background."""
 
     async def numbers() -> AsyncGenerator[int]:
-        async with locks.all("a", "b"):
+        async with locks.multi_lock("a", "b"):
             yield 1
 
     generator = numbers()
@@ -428,7 +428,7 @@ async def test_closing_a_generator_or_coroutine_releases_all_locks(
     assert await is_clean(redis)
 
     async def work() -> None:
-        async with locks.all("a", "b"):
+        async with locks.multi_lock("a", "b"):
             await asyncio.sleep(0)
 
     coroutine = work()

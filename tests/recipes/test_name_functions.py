@@ -23,7 +23,7 @@ async def test_name_does_not_depend_on_how_the_arguments_are_passed(locks: LockC
 
 
 async def test_calls_with_the_same_computed_name_share_a_result(locks: LockClient) -> None:
-    @locks.once(lambda email, *_: f"user:{email.lower()}", keep=60)
+    @locks.once(lambda email, *_: f"user:{email.lower()}", result_ttl=60)
     async def greet(email: str, title: str | None = None) -> str:
         return email
 
@@ -72,7 +72,9 @@ async def test_unsafe_name_is_rejected_before_the_function_runs(
         pytest.fail("the function must not run")
 
     locks = LockClient.from_url("memory://")
-    decorate = locks.once(build_name, keep=60) if method == "once" else locks.locked(build_name)
+    decorate = (
+        locks.once(build_name, result_ttl=60) if method == "once" else locks.locked(build_name)
+    )
     with pytest.raises(error, match=message):
         await decorate(work)(argument)
 

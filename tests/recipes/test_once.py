@@ -46,16 +46,16 @@ def url(request: pytest.FixtureRequest, server: LockServer) -> str:
 class ControlledFunction:
     """A function that counts its runs and returns when the test resolves the `end` future."""
 
-    def __init__(self, keep: float = 60, **options: Any) -> None:
+    def __init__(self, result_ttl: float = 60, **options: Any) -> None:
         self.count = 0
         self.end: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        self._keep = keep
+        self._result_ttl = result_ttl
         self._options = options
 
     def bind(self, locks: LockClient) -> Callable[[], Awaitable[Any]]:
         """Return the function decorated with `locks.once("n")`."""
 
-        @locks.once("n", keep=self._keep, **self._options)
+        @locks.once("n", result_ttl=self._result_ttl, **self._options)
         async def work() -> Any:
             self.count += 1
             return await asyncio.shield(self.end)
@@ -64,8 +64,8 @@ class ControlledFunction:
 
 
 async def test_function_runs_once_for_all_callers(make_client: MakeClient, url: str) -> None:
-    """Concurrent callers and later callers share one result until `keep` has elapsed."""
-    runs = ControlledFunction(keep=0.5)
+    """Concurrent callers and later callers share one result until `result_ttl` has elapsed."""
+    runs = ControlledFunction(result_ttl=0.5)
     works = [runs.bind(make_client(url)) for _ in range(3)]
     calls = [asyncio.ensure_future(work()) for work in works for _ in range(10)]
     await wait_until(lambda: runs.count)
@@ -115,7 +115,7 @@ async def test_once_does_not_cache_exceptions(make_client: MakeClient) -> None:
     """After an exception or a cancellation, the next caller runs the function."""
     count = 0
 
-    @make_client().once("{name}", keep=20)
+    @make_client().once("{name}", result_ttl=20)
     async def work(name: str) -> int:
         nonlocal count
         count += 1
@@ -255,18 +255,18 @@ def test_invalid_arguments_are_rejected_at_decoration() -> None:
     locks = LockClient.from_url("memory://")
     with pytest.raises(
         ValueError,
-        match=r"keep must be a number of seconds or a timedelta, and must be at least 0\.1",
+        match=r"result_ttl must be a number of seconds or a timedelta, and must be at least 0\.1",
     ):
-        locks.once("n", keep=0)
+        locks.once("n", result_ttl=0)
     with pytest.raises(TypeError, match=r"@locks.once\("):
-        locks.once(asyncio.sleep, keep=1)  # type: ignore[arg-type]
+        locks.once(asyncio.sleep, result_ttl=1)  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="unexpected keyword argument 'reentrant'"):
-        locks.once("n", keep=1, reentrant=True)  # type: ignore[call-arg]
+        locks.once("n", result_ttl=1, reentrant=True)  # type: ignore[call-arg]
     with pytest.raises(TypeError, match="once\\(\\) requires an async function"):
-        locks.once("n", keep=1)(len)  # type: ignore[arg-type]
-    quorum = LockClient.quorum([f"memory://{n}" for n in "abc"])
+        locks.once("n", result_ttl=1)(len)  # type: ignore[arg-type]
+    quorum = LockClient.redlock([f"memory://{n}" for n in "abc"])
     with pytest.raises(ValueError, match=r"a quorum \(Redlock\) cannot cache results"):
-        quorum.once("n", keep=1)
+        quorum.once("n", result_ttl=1)
 
 
 @pytest.mark.parametrize("key", [None, "", " ", SecretStr("a"), [SecretStr("a")]])
@@ -275,20 +275,20 @@ async def test_empty_or_masked_name_field_is_rejected(locks: LockClient, key: ob
         pytest.fail("the function ran")
 
     with pytest.raises((TypeError, ValueError), match=r"\{key\} .* unrelated calls"):
-        await locks.once("order:{key}", keep=60)(order)(key)
+        await locks.once("order:{key}", result_ttl=60)(order)(key)
 
 
 async def test_different_arguments_get_different_results(locks: LockClient) -> None:
     async def echo(a: object, b: object) -> list[object]:
         return [a, b]
 
-    plain, quoted = (locks.once(name, keep=60)(echo) for name in ("{a}:{b}", "{a}:{b!r}"))
+    plain, quoted = (locks.once(name, result_ttl=60)(echo) for name in ("{a}:{b}", "{a}:{b!r}"))
     for a, b in [("a:b", "c"), ("a", "b:c"), ("a%3Ab", "c")]:
         assert await plain(a, b) == [a, b]
     for optional in (None, "None", ""):
         assert await quoted(0, optional) == [0, optional]
     with pytest.raises(ValueError, match=r"separator after \{a\}"):
-        locks.once("{a}{b}", keep=60)(echo)
+        locks.once("{a}{b}", result_ttl=60)(echo)
 
 
 class Receipt(BaseModel):
@@ -316,9 +316,9 @@ async def test_return_type_that_json_cannot_restore_is_rejected(locks: LockClien
     hints += [tuple[int, int], dict[int, int], Annotated[set[str], ""], NewType("Id", uuid.UUID)]
     for hint in hints:
         with pytest.raises(TypeError, match=r"return type of charge\(\) uses .+ Pass the 'dumps'"):
-            locks.once("n", keep=60)(make_function_returning(hint))
+            locks.once("n", result_ttl=60)(make_function_returning(hint))
     once = locks.once(
-        "n", keep=60, dumps=Receipt.model_dump_json, loads=Receipt.model_validate_json
+        "n", result_ttl=60, dumps=Receipt.model_dump_json, loads=Receipt.model_validate_json
     )
     assert await once(make_function_returning(Receipt))() == Receipt(id=1)
 
@@ -327,11 +327,11 @@ async def test_json_and_unresolvable_return_types_are_accepted(locks: LockClient
     hints: list[object] = [None, Any, object, dict, Tree, int | None, "Missing", "not a type"]
     hints += [Mapping[str, Sequence[float]], Literal["Receipt", 1], Annotated[int, "Receipt"]]
     for hint in hints:
-        locks.once("n", keep=60)(make_function_returning(hint))
+        locks.once("n", result_ttl=60)(make_function_returning(hint))
 
 
 async def test_forward_reference_is_checked_before_the_function_runs(locks: LockClient) -> None:
-    @locks.once("n", keep=60)
+    @locks.once("n", result_ttl=60)
     async def charge() -> Later:
         return Later()
 
@@ -360,7 +360,7 @@ async def test_request_is_retried_after_a_lost_reply(
 ) -> None:
     """The function still runs only once."""
     locks = make_client(proxy.url)
-    await locks.once("warm up", keep=1)(asyncio.sleep)(0)
+    await locks.once("warm up", result_ttl=1)(asyncio.sleep)(0)
     fault = (traffic.stall_replies if is_silent else traffic.drop_script_replies)(proxy, script, 1)
     runs = ControlledFunction()
     runs.end.set_result(1)
@@ -395,7 +395,7 @@ async def test_result_is_returned_although_storing_it_was_not_acknowledged(
     runs = ControlledFunction()
     runs.end.set_result(1)
     locks = make_client(proxy.url, request_timeout=0.2)
-    await locks.once("warm up", keep=1)(asyncio.sleep)(0)
+    await locks.once("warm up", result_ttl=1)(asyncio.sleep)(0)
     proxy.drop_replies(100, script_sha("store_result"), close=True)
     asyncio.get_running_loop().call_later(0.25, proxy.heal)
     assert await runs.bind(locks)() == 1
@@ -444,7 +444,7 @@ from aiodlock import LockClient
 async def main(url, seconds):
     async with LockClient.from_url(url, ttl=5) as locks:
 
-        @locks.once("n", keep=60)
+        @locks.once("n", result_ttl=60)
         async def work():
             print("runs")
             await asyncio.sleep(float(seconds))
@@ -480,4 +480,4 @@ async def test_crash_during_a_run_causes_exactly_one_more_run(
 @pytest.mark.parametrize("value", [5, None, asyncio.sleep])
 def test_serializer_must_be_a_synchronous_function(parameter: str, value: Any) -> None:
     with pytest.raises(TypeError, match=f"'{parameter}' must be a synchronous function"):
-        LockClient.from_url("memory://").once("n", keep=60, **{parameter: value})
+        LockClient.from_url("memory://").once("n", result_ttl=60, **{parameter: value})

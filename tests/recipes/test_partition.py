@@ -1,4 +1,4 @@
-"""Tests for `LockClient.partition()`, which divides items evenly among a group's members."""
+"""Tests for `LockClient.partitioner()`, which divides items evenly among a group's members."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.support.redis.keys import is_clean
 from tests.support.servers import redis as redis_servers
 from tests.support.virtual.loop import VirtualLoop
 
-NAMES = [f"n{number}" for number in range(11)]
+ITEMS = [f"n{number}" for number in range(11)]
 
 
 class PartitionGroup:
@@ -60,8 +60,8 @@ class PartitionGroup:
             await asyncio.sleep(0)
             del self.active[name]
 
-    def join(self, locks: LockClient, names: Any = NAMES, **options: Any) -> Partitioner:
-        partitioner = locks.partition("bots", names, self.serve, **options)
+    def join(self, locks: LockClient, items: Any = ITEMS, **options: Any) -> Partitioner:
+        partitioner = locks.partitioner("bots", items, self.serve, **options)
 
         async def stay() -> None:
             async with partitioner:
@@ -118,7 +118,7 @@ async def count_excess_moves(group: PartitionGroup, new_client: Callable[[], Loc
         for name, lease in group.active.items():
             assert (lease.name, lease.holder) == (
                 f"bots:{name}",
-                await a.partition("bots").owner(name),
+                await a.partitioner("bots").owner(name),
             )
         assert len({group.active[name].holder for name in partitioner.owned}) == 1
         await group.end()
@@ -150,7 +150,7 @@ async def test_items_are_partitioned_on_a_quorum_with_a_node_down(
 ) -> None:
     """Without fencing tokens, a new member may rank as the oldest and get one extra item."""
     urls = [servers[0].url, servers[1].url, "redis://localhost:1"]
-    assert await count_excess_moves(group, lambda: LockClient.quorum(urls, fencing=fencing)) <= 4
+    assert await count_excess_moves(group, lambda: LockClient.redlock(urls, fencing=fencing)) <= 4
 
 
 def test_quotas_are_even_and_never_grow_when_a_member_joins() -> None:
@@ -165,8 +165,8 @@ def test_quotas_are_even_and_never_grow_when_a_member_joins() -> None:
 
 @pytest.mark.deep
 async def test_all_items_are_served_with_more_members_than_inspect_lists(locks: LockClient) -> None:
-    group, names = PartitionGroup(), [str(number) for number in range(3)]
-    partitioners = [group.join(locks, names) for _ in range(205)]
+    group, items = PartitionGroup(), [str(number) for number in range(3)]
+    partitioners = [group.join(locks, items) for _ in range(205)]
     await wait_until(lambda: sum(len(partitioner.owned) == 1 for partitioner in partitioners) == 3)
     await group.end()
 
@@ -239,12 +239,12 @@ async def test_items_can_be_removed_and_added_again(
     group: PartitionGroup, locks: LockClient
 ) -> None:
     """A re-added item is not served again until its previous `serve` call has ended."""
-    names, group.body = {"a", "b"}, group.ignore_cancel
-    partitioner = group.join(locks, names, refresh=0.01)
+    items, group.body = {"a", "b"}, group.ignore_cancel
+    partitioner = group.join(locks, items, refresh=0.01)
     await group.wait_for_counts(2)
-    names.clear()
+    items.clear()
     await wait_until(lambda: not partitioner.owned)
-    names.update("ac")
+    items.update("ac")
     await wait_until(lambda: partitioner.owned == {"c"})
     group.can_finish.set()
     await wait_until(lambda: partitioner.owned == group.active.keys() == {"a", "c"})
@@ -254,14 +254,14 @@ async def test_list_change_seen_by_one_member_reaches_the_others(
     group: PartitionGroup, make_client: MakeClient
 ) -> None:
     """With the old list, the other member's quota would be too small for the released items."""
-    names = set(NAMES)
-    first = group.join(make_client(), names, refresh=0.05)
+    items = set(ITEMS)
+    first = group.join(make_client(), items, refresh=0.05)
     await group.wait_for_counts(11)
-    group.join(make_client(), names, refresh=3600)
+    group.join(make_client(), items, refresh=3600)
     await group.wait_for_counts(6, 5)
-    names &= first.owned
+    items &= first.owned
     await group.wait_for_counts(3, 3)
-    names.update("abcd")
+    items.update("abcd")
     await group.wait_for_counts(5, 5)
 
 
@@ -274,7 +274,7 @@ async def test_all_items_are_served_while_members_have_different_lists(
     group.join(make_client(ttl=1.5), refresh=0.05)
     await group.wait_for_counts(1, 11)
     assert "Check that all members have the same list" in caplog.text
-    few[:] = NAMES
+    few[:] = ITEMS
     await group.wait_for_counts(6, 5)
 
 
@@ -285,8 +285,8 @@ async def test_list_is_read_again_after_its_task_group_failed(
     responses = iter([["a"], []])
 
     async def query() -> list[str]:
-        if names := next(responses, ["a", "b"]):
-            return names
+        if items := next(responses, ["a", "b"]):
+            return items
         raise OSError("no database")
 
     async def list_items() -> list[str]:
@@ -301,11 +301,11 @@ async def test_list_is_read_again_after_its_task_group_failed(
 async def test_new_member_triggers_a_list_refresh(
     group: PartitionGroup, make_client: MakeClient
 ) -> None:
-    names = NAMES[:2]
-    group.join(make_client(), names)
+    items = ITEMS[:2]
+    group.join(make_client(), items)
     await group.wait_for_counts(2)
-    names += NAMES[2:]
-    group.join(make_client(), names)
+    items += ITEMS[2:]
+    group.join(make_client(), items)
     await group.wait_for_counts(6, 5)
 
 
@@ -349,7 +349,7 @@ async def test_partitioner_recovers_from_lease_loss(
     """Lose the membership (which cancels no `serve` call), then one item, then every lease."""
     group.join(locks)
     await group.wait_for_counts(11)
-    assert await locks.reader("bots").break_lock()
+    assert await locks.read_lock("bots").break_lock()
     await lose_lease(locks, "bots:n1")
     await wait_until(lambda: len(group.starts) == 12, 0.2)
     async with server_unreachable(locks, 60):
@@ -382,7 +382,7 @@ async def test_server_data_loss_restarts_serve_before_the_next_extension(
 async def test_plain_reader_of_the_group_lock_is_not_a_member(
     group: PartitionGroup, locks: LockClient
 ) -> None:
-    async with locks.reader("bots"):
+    async with locks.read_lock("bots"):
         group.join(locks)
         await group.wait_for_counts(11)
 
@@ -399,7 +399,7 @@ async def test_item_with_wrong_key_type_does_not_block_other_items(
 async def test_startup_and_permanent_errors_propagate(
     group: PartitionGroup, locks: LockClient
 ) -> None:
-    partitioner = locks.partition("bots", NAMES, group.serve, wait_timeout=0)
+    partitioner = locks.partitioner("bots", ITEMS, group.serve, wait_timeout=0)
     async with locks.lock("bots"):
         with pytest.raises(WrongLockTypeError):
             await partitioner.__aenter__()
@@ -425,11 +425,11 @@ async def test_partitioner_cancelled_at_any_step_leaves_no_state(
     group: PartitionGroup, locks: LockClient, redis: Redis, error: type[Exception] | None
 ) -> None:
     """The block yields on every loop iteration, so each task is cancelled at every `await`."""
-    await locks.partition("bots").owner("connected")
+    await locks.partitioner("bots").owner("connected")
 
     async def scenario() -> None:
         with contextlib.suppress(KeyError):
-            async with locks.partition("bots", NAMES[:3], group.serve):
+            async with locks.partitioner("bots", ITEMS[:3], group.serve):
                 for _ in range(200):
                     if len(group.active) < 3:
                         time.sleep(0.0005)  # noqa: ASYNC251 - lets the server respond in a few steps
@@ -470,9 +470,9 @@ async def test_ls_shows_members_items_and_pending_moves(
     assert await list_rows() == ["b 0 acquiring 11", "a 11 releasing 11 (member left or died)"]
     group.can_finish.set()
     await wait_until(lambda: len(second.owned) == 11)
-    async with locks.reader("doc"), locks.lock("doc:1"):
+    async with locks.read_lock("doc"), locks.lock("doc:1"):
         (part,) = (await cli("ls", "--json")).json["partitions"]
-    assert (part["names"], part["quota"]) == (sorted(NAMES), 11)
+    assert (part["names"], part["quota"]) == (sorted(ITEMS), 11)
 
 
 # Argument validation.
@@ -482,12 +482,12 @@ async def test_ls_shows_members_items_and_pending_moves(
     ("arguments", "error", "message"),
     [
         ({"name": ""}, ValueError, "non-empty"),
-        ({"names": "abc"}, TypeError, "collection of str"),
-        ({"names": [1]}, TypeError, "non-empty str"),
-        ({"names": ["x" * 510]}, ValueError, "512"),
-        ({"names": iter("ab")}, TypeError, "collection"),
-        ({"names": time.time}, TypeError, "run_in_thread"),
-        ({"serve": None}, TypeError, "both the 'names' and 'serve'"),
+        ({"items": "abc"}, TypeError, "collection of str"),
+        ({"items": [1]}, TypeError, "non-empty str"),
+        ({"items": ["x" * 510]}, ValueError, "512"),
+        ({"items": iter("ab")}, TypeError, "collection"),
+        ({"items": time.time}, TypeError, "run_in_thread"),
+        ({"serve": None}, TypeError, "both the 'items' and 'serve'"),
         ({"serve": print}, TypeError, "run_in_thread"),
         ({"serve": wait_for_cancellation}, TypeError, "the item name and, optionally, its lease"),
         ({"refresh": 0}, ValueError, "refresh .* at least"),
@@ -497,9 +497,9 @@ async def test_ls_shows_members_items_and_pending_moves(
 def test_invalid_arguments_are_rejected_at_construction(
     arguments: dict[str, Any], error: type[Exception], message: str
 ) -> None:
-    good: dict[str, Any] = {"name": "bots", "names": NAMES, "serve": PartitionGroup().serve}
+    good: dict[str, Any] = {"name": "bots", "items": ITEMS, "serve": PartitionGroup().serve}
     with pytest.raises(error, match=message):
-        LockClient.from_url("redis://unused").partition(**(good | arguments))
+        LockClient.from_url("redis://unused").partitioner(**(good | arguments))
 
 
 async def test_serve_may_omit_the_lease(locks: LockClient) -> None:
@@ -509,11 +509,11 @@ async def test_serve_may_omit_the_lease(locks: LockClient) -> None:
         served.add(name)
         await wait_for_cancellation()
 
-    async with locks.partition("bots", ["a", "b"], serve):
+    async with locks.partitioner("bots", ["a", "b"], serve):
         await wait_until(lambda: len(served) == 2)
     assert served == {"a", "b"}
 
 
 async def test_partitioner_without_items_cannot_be_entered(locks: LockClient) -> None:
     with pytest.raises(TypeError, match="only supports owner"):
-        await locks.partition("bots").__aenter__()
+        await locks.partitioner("bots").__aenter__()

@@ -1,4 +1,4 @@
-"""Tests for read locks and write locks: `LockClient.reader()` and `LockClient.writer()`."""
+"""Tests for read locks and write locks: `LockClient.read_lock()` and `LockClient.write_lock()`."""
 
 from __future__ import annotations
 
@@ -21,9 +21,7 @@ from aiodlock import (
     LockTimeoutError,
     LostReason,
     QuorumError,
-    ReadLock,
     ServerUnreachableError,
-    WriteLock,
     WrongLockTypeError,
 )
 from aiodlock.testing import lock_server
@@ -71,11 +69,11 @@ async def test_readers_share_the_lock_and_writer_waits_for_all_of_them(
 ) -> None:
     """The last reader's release hands the lock to the writer, which then excludes everyone else."""
     client, other_client = make_client(), make_client()
-    first = await client.reader("x").acquire()
-    second = await other_client.reader("x").acquire()
+    first = await client.read_lock("x").acquire()
+    second = await other_client.read_lock("x").acquire()
     assert first.fencing_token < second.fencing_token
-    assert await other_client.writer("x").try_acquire() is None
-    (writing,) = await enqueue_in_order(redis, other_client.writer("x").acquire())
+    assert await other_client.write_lock("x").try_acquire() is None
+    (writing,) = await enqueue_in_order(redis, other_client.write_lock("x").acquire())
     await wait_until(lambda: has_subscription(other_client))
     await first.release()
     assert not writing.done()
@@ -84,9 +82,9 @@ async def test_readers_share_the_lock_and_writer_waits_for_all_of_them(
     async with await writing as lease:
         assert_elapsed(released_at)
         assert lease.fencing_token > second.fencing_token
-        assert await client.reader("x").try_acquire() is None
-        assert await client.writer("x").try_acquire() is None
-    async with client.reader("x").acquire(wait_timeout=5):
+        assert await client.read_lock("x").try_acquire() is None
+        assert await client.write_lock("x").try_acquire() is None
+    async with client.read_lock("x").acquire(wait_timeout=5):
         pass
     assert await leftover_keys(redis) == []
 
@@ -104,8 +102,8 @@ async def test_many_waiting_readers_are_admitted_in_batches(
     monkeypatch.setattr(QueuedAcquireLoop, "_compute_delay", lambda _: 60.0)
     client, other_client = make_client(), make_client()
     await ensure_subscribed(client)
-    writer = await (client if by_own_client else other_client).writer("x").acquire()
-    readers = [asyncio.create_task(client.reader("x").acquire()) for _ in range(120)]
+    writer = await (client if by_own_client else other_client).write_lock("x").acquire()
+    readers = [asyncio.create_task(client.read_lock("x").acquire()) for _ in range(120)]
     await wait_until(queue_length_is(redis, len(readers)))
     await writer.release()
     async with asyncio.timeout(HANG_TIMEOUT_S):
@@ -120,14 +118,14 @@ async def test_adjacent_readers_from_different_clients_are_admitted_together(
     """One release admits three readers. The next writer, and the reader behind it, keep waiting."""
     client, other_client = make_client(), make_client()
     await asyncio.gather(ensure_subscribed(client), ensure_subscribed(other_client))
-    writer = await client.writer("x").acquire()
+    writer = await client.write_lock("x").acquire()
     *readers, second, last = await enqueue_in_order(
         redis,
-        client.reader("x").acquire(),
-        other_client.reader("x").acquire(),
-        client.reader("x").acquire(),
-        other_client.writer("x").acquire(),
-        other_client.reader("x").acquire(),
+        client.read_lock("x").acquire(),
+        other_client.read_lock("x").acquire(),
+        client.read_lock("x").acquire(),
+        other_client.write_lock("x").acquire(),
+        other_client.read_lock("x").acquire(),
     )
     released_at = time.monotonic()
     await writer.release()
@@ -152,7 +150,7 @@ async def test_readers_do_not_starve_writers(redis: Redis, make_client: MakeClie
 
     async def read_repeatedly(locks: LockClient, hold_s: float) -> None:
         while not stop.is_set():
-            async with locks.reader("x").acquire(wait_timeout=20):
+            async with locks.read_lock("x").acquire(wait_timeout=20):
                 entered["r"] += 1
                 # Each of the eight readers can be queued once ahead of each writer, and can enter
                 # twice more while requests are in flight.
@@ -162,7 +160,7 @@ async def test_readers_do_not_starve_writers(redis: Redis, make_client: MakeClie
     async def write_repeatedly(locks: LockClient, label: str) -> None:
         for _ in range(20):
             reads_at_request[label] = entered["r"]
-            async with locks.writer("x").acquire(wait_timeout=20):
+            async with locks.write_lock("x").acquire(wait_timeout=20):
                 del reads_at_request[label]
                 entered["w"] += 1
 
@@ -188,31 +186,31 @@ async def test_inspect_lists_every_holder_and_its_access_mode(
 ) -> None:
     """The result includes each holder's TTL and fencing token, and the number of waiters."""
     client, other_client = make_client(label="ours"), make_client(label="others")
-    first = await client.reader("x", ttl=60).acquire()
-    second = await other_client.reader("x", ttl=90).acquire()
-    (writing,) = await enqueue_in_order(redis, client.writer("x").acquire())
-    info = await other_client.writer("x").inspect()
+    first = await client.read_lock("x", ttl=60).acquire()
+    second = await other_client.read_lock("x", ttl=90).acquire()
+    (writing,) = await enqueue_in_order(redis, client.write_lock("x").acquire())
+    info = await other_client.write_lock("x").inspect()
     assert (info.held, info.fencing_token, info.waiters) == (True, first.fencing_token, 1)
     assert [(h.holder, h.fencing_token, h.access) for h in info.holders] == [
-        (lease.holder, lease.fencing_token, "reading") for lease in (first, second)
+        (lease.holder, lease.fencing_token, "read") for lease in (first, second)
     ]
     assert first.remaining < (info.holders[0].ttl_left or 0) <= 60
     assert second.remaining < (info.holders[1].ttl_left or 0) <= 90
-    assert repr(info).count("access='reading'") == 2
+    assert repr(info).count("access='read'") == 2
     await first.release()
     await second.release()
     await writing
-    (holder,) = (await other_client.reader("x").inspect()).holders
-    assert holder.access == "writing"
+    (holder,) = (await other_client.read_lock("x").inspect()).holders
+    assert holder.access == "write"
     await (await writing).release()
-    assert await client.reader("x").inspect() == LockInfo(False, None, None, None, 0)
+    assert await client.read_lock("x").inspect() == LockInfo(False, None, None, None, 0)
 
 
 @pytest.mark.realtime
 async def test_every_shared_lock_key_has_a_ttl(redis: Redis, locks: LockClient) -> None:
     """The lock key and the grants key last as long as the holder with the longest TTL."""
-    async with locks.reader("x", ttl=60) as longest, locks.reader("x", ttl=30):
-        (writing,) = await enqueue_in_order(redis, locks.writer("x").acquire())
+    async with locks.read_lock("x", ttl=60) as longest, locks.read_lock("x", ttl=30):
+        (writing,) = await enqueue_in_order(redis, locks.write_lock("x").acquire())
         ttls = await get_ttls(redis)
         assert len(ttls) == 5
         assert min(ttls.values()) > 0
@@ -232,13 +230,13 @@ async def test_downgrade_admits_readers_at_the_head_of_the_queue(
     monkeypatch.setattr(QueuedAcquireLoop, "_compute_delay", lambda _: 60.0)  # Disable polling.
     client, other_client = make_client(), make_client()
     await asyncio.gather(ensure_subscribed(client), ensure_subscribed(other_client))
-    async with client.writer("x").acquire() as lease:
+    async with client.write_lock("x").acquire() as lease:
         token = lease.fencing_token
         *readers, writing = await enqueue_in_order(
             redis,
-            other_client.reader("x").acquire(),
-            client.reader("x").acquire(),
-            other_client.writer("x").acquire(),
+            other_client.read_lock("x").acquire(),
+            client.read_lock("x").acquire(),
+            other_client.write_lock("x").acquire(),
         )
         await lease.downgrade()
         await lease.downgrade()
@@ -246,8 +244,8 @@ async def test_downgrade_admits_readers_at_the_head_of_the_queue(
             leases = await asyncio.gather(*readers)
         assert lease.fencing_token == token
         assert await lease.extend(60) > 50
-        holders = (await client.reader("x").inspect()).holders
-        assert [holder.access for holder in holders] == ["reading"] * 3
+        holders = (await client.read_lock("x").inspect()).holders
+        assert [holder.access for holder in holders] == ["read"] * 3
         for reader in leases:
             await reader.release()
         assert await queue_length_is(redis, 1)()
@@ -257,11 +255,11 @@ async def test_downgrade_admits_readers_at_the_head_of_the_queue(
 
 
 async def test_downgrade_requires_a_held_write_lock(locks: LockClient) -> None:
-    for lock in (locks.reader("r"), locks.semaphore("s", permits=1), locks.lock("p")):
+    for lock in (locks.read_lock("r"), locks.semaphore("s", permits=1), locks.lock("p")):
         async with lock as lease:
             with pytest.raises(RuntimeError, match="not a write lock"):
                 await lease.downgrade()
-    lease = await locks.writer("x").acquire()
+    lease = await locks.write_lock("x").acquire()
     await lease.release()
     with pytest.raises(RuntimeError, match="was released"):
         await lease.downgrade()
@@ -272,7 +270,7 @@ async def test_downgrade_requires_a_held_write_lock(locks: LockClient) -> None:
 async def test_downgrade_of_a_lost_lease_raises_lease_lost_error(
     redis: Redis, locks: LockClient, reason: LostReason
 ) -> None:
-    lease = await locks.writer("x").acquire()
+    lease = await locks.write_lock("x").acquire()
     if reason is LostReason.DELETED:
         await redis.delete(KEY)
     else:
@@ -289,8 +287,8 @@ async def test_downgrade_is_retried_after_a_lost_reply(
 ) -> None:
     """Downgrading is idempotent, so the retry is safe."""
     locks, other_client = make_client(proxy.url), make_client()
-    async with locks.writer("x").acquire() as lease:
-        (reading,) = await enqueue_in_order(redis, other_client.reader("x").acquire())
+    async with locks.write_lock("x").acquire() as lease:
+        (reading,) = await enqueue_in_order(redis, other_client.read_lock("x").acquire())
         lost = traffic.drop_script_replies(proxy, "shared_release")
         await lease.downgrade()
         assert lost.hits == 1
@@ -304,7 +302,7 @@ async def test_downgrade_times_out_if_the_server_does_not_respond(
 ) -> None:
     """The lease stays held, and the downgrade can be tried again."""
     locks = make_client(proxy.url, request_timeout=0.2)
-    async with locks.writer("x").acquire() as lease:
+    async with locks.write_lock("x").acquire() as lease:
         proxy.black_hole()
         started_at = time.monotonic()
         with pytest.raises(ServerUnreachableError, match="downgrade"):
@@ -320,11 +318,11 @@ async def test_downgrade_times_out_if_the_server_does_not_respond(
 
 async def test_upgrading_a_read_lock_raises(redis: Redis, locks: LockClient) -> None:
     """The task would wait for itself. It keeps its read lock and is removed from the queue."""
-    async with locks.reader("x") as lease:
+    async with locks.read_lock("x") as lease:
         with pytest.raises(RuntimeError, match="a read lock cannot be upgraded"):
-            await locks.writer("x").acquire(wait_timeout=30)
-        async with locks.reader("x"):  # With no writer queued, a task may hold two read locks.
-            assert await locks.writer("x").try_acquire() is None
+            await locks.write_lock("x").acquire(wait_timeout=30)
+        async with locks.read_lock("x"):  # With no writer queued, a task may hold two read locks.
+            assert await locks.write_lock("x").try_acquire() is None
         assert lease.is_held
     assert await leftover_keys(redis) == []
 
@@ -336,8 +334,8 @@ async def test_cancellation_during_self_deadlock_cleanup_propagates(
     locks = make_client(proxy.url)
 
     async def upgrade() -> None:
-        async with locks.reader("x"):
-            await locks.writer("x").acquire()
+        async with locks.read_lock("x"):
+            await locks.write_lock("x").acquire()
 
     late = proxy.delay_requests(0.3, script_sha("shared_release"))
     upgrading = asyncio.create_task(upgrade())
@@ -352,13 +350,13 @@ async def test_writer_acquiring_the_same_lock_again_raises(
     locks: LockClient,
 ) -> None:
     """The error suggests `downgrade()`, after which the task can acquire a read lock."""
-    async with locks.writer("x") as lease:
+    async with locks.write_lock("x") as lease:
         with pytest.raises(RuntimeError, match=r"lease\.downgrade\(\)"):
-            await locks.reader("x").acquire()
+            await locks.read_lock("x").acquire()
         with pytest.raises(RuntimeError, match="lock only once"):
-            await locks.writer("x").acquire()
+            await locks.write_lock("x").acquire()
         await lease.downgrade()
-        async with locks.reader("x"):
+        async with locks.read_lock("x"):
             pass
 
 
@@ -366,12 +364,12 @@ async def test_second_read_lock_behind_a_waiting_writer_raises(
     redis: Redis, locks: LockClient
 ) -> None:
     """The writer waits for the first read lock, and the second would wait for the writer."""
-    async with locks.reader("x"):
-        (writing,) = await enqueue_in_order(redis, locks.writer("x").acquire())
+    async with locks.read_lock("x"):
+        (writing,) = await enqueue_in_order(redis, locks.write_lock("x").acquire())
         with pytest.raises(RuntimeError, match="queue behind that writer"):
-            await locks.reader("x").acquire()
+            await locks.read_lock("x").acquire()
         # A different task can wait safely.
-        other = asyncio.create_task(locks.reader("x").acquire())
+        other = asyncio.create_task(locks.read_lock("x").acquire())
         await wait_until(queue_length_is(redis, 2))
     await (await writing).release()
     await (await other).release()
@@ -382,9 +380,9 @@ async def test_reader_may_wait_for_a_write_lock_with_another_name(
     redis: Redis, make_client: MakeClient
 ) -> None:
     client, other_client = make_client(), make_client()
-    held = await other_client.reader("x").acquire()
-    async with client.reader("y"):
-        waiter = client.writer("x").acquire(wait_timeout=20)
+    held = await other_client.read_lock("x").acquire()
+    async with client.read_lock("y"):
+        waiter = client.write_lock("x").acquire(wait_timeout=20)
         asyncio.get_running_loop().call_later(0.1, asyncio.ensure_future, held.release())
         async with waiter:
             pass
@@ -398,13 +396,13 @@ async def test_writer_may_wait_for_a_reader_in_another_task(
     may_leave = asyncio.Event()
 
     async def read() -> None:
-        async with locks.reader("x"):
+        async with locks.read_lock("x"):
             await may_leave.wait()
 
     reading = asyncio.create_task(read())
     await wait_until(lambda: redis.exists(KEY))
     asyncio.get_running_loop().call_later(0.1, may_leave.set)
-    async with locks.writer("x").acquire(wait_timeout=20):
+    async with locks.write_lock("x").acquire(wait_timeout=20):
         await reading
 
 
@@ -416,8 +414,8 @@ async def test_crashed_reader_expires_without_affecting_other_readers(
 ) -> None:
     """The writer keeps waiting until the remaining reader has released the lock."""
     await shared_driver.acquire_all(R1, ttl_ms=150)
-    lease = await locks.reader("x").acquire()
-    (writing,) = await enqueue_in_order(shared_driver.redis, locks.writer("x").acquire())
+    lease = await locks.read_lock("x").acquire()
+    (writing,) = await enqueue_in_order(shared_driver.redis, locks.write_lock("x").acquire())
     await wait_until(
         lambda: _has_live_tokens(shared_driver, [lease.owner_token]), 0.15 + RESOLUTION_S
     )
@@ -434,7 +432,7 @@ async def test_inspect_omits_expired_holders(
     """The expired entry is still stored, because no script has removed it yet."""
     await shared_driver.acquire_all(R1, R2)
     await shared_driver.expire_holders(R1)
-    info = await locks.reader("x").inspect()
+    info = await locks.read_lock("x").inspect()
     assert [holder.holder for holder in info.holders] == [R2.rpartition(":")[0]]
 
 
@@ -452,15 +450,15 @@ async def test_writer_acquires_when_the_last_crashed_reader_expires(
     await shared_driver.acquire_all(R1, ttl_ms=150)
     await shared_driver.acquire_all(R2, ttl_ms=400)
     started_at = time.monotonic()
-    async with locks.writer("x", ttl=30).acquire(wait_timeout=10):
+    async with locks.write_lock("x", ttl=30).acquire(wait_timeout=10):
         assert_elapsed(started_at, 0.4)
 
 
 async def test_expired_reader_cannot_extend_or_affect_other_readers(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
-    late = await locks.reader("x", ttl=0.15, auto_extend=False).acquire()
-    async with locks.reader("x").acquire() as lease:
+    late = await locks.read_lock("x", ttl=0.15, auto_extend=False).acquire()
+    async with locks.read_lock("x").acquire() as lease:
         with pytest.raises(LeaseLostError) as error:
             await late.wait_lost()
             await late.extend()
@@ -474,7 +472,7 @@ async def test_expired_reader_cannot_extend_or_affect_other_readers(
 async def test_watchdog_extends_every_reader(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
-    async with locks.reader("x", ttl=0.3) as first, locks.reader("x", ttl=0.3) as second:
+    async with locks.read_lock("x", ttl=0.3) as first, locks.read_lock("x", ttl=0.3) as second:
         await asyncio.sleep(0.7)
         assert (first.is_held, second.is_held) == (True, True)
         assert await shared_driver.holders() == sorted([first.owner_token, second.owner_token])
@@ -485,7 +483,7 @@ async def test_deleted_read_lock_is_reported_as_lost(redis: Redis, locks: LockCl
     """The block is cancelled whether the lock key or the grants key is deleted."""
     for key in (KEY, f"{KEY}:grants"):
         with frequent_renewals(), pytest.raises(LeaseLostError) as error:
-            async with locks.reader("x"):
+            async with locks.read_lock("x"):
                 await redis.delete(key)
                 await wait_for_cancellation()
         assert error.value.reason is LostReason.DELETED
@@ -497,9 +495,9 @@ async def test_removed_reader_is_lost_as_deleted_while_others_hold(
 ) -> None:
     """The release detects the loss. Other readers are legitimate, so the reason is not STOLEN."""
     client, other_client = make_client(), make_client()
-    async with other_client.reader("x"):
+    async with other_client.read_lock("x"):
         with pytest.raises(LeaseLostError) as error:
-            async with client.reader("x") as lease:
+            async with client.read_lock("x") as lease:
                 await redis.zrem(KEY, lease.owner_token)
         assert error.value.reason is LostReason.DELETED
 
@@ -507,7 +505,7 @@ async def test_removed_reader_is_lost_as_deleted_while_others_hold(
 @pytest.mark.realtime
 async def test_overwritten_write_lock_is_lost_as_stolen(redis: Redis, locks: LockClient) -> None:
     with frequent_renewals(), pytest.raises(LeaseLostError) as error:
-        async with locks.writer("x"):
+        async with locks.write_lock("x"):
             await redis.set(KEY, "something else", px=30_000)
             await wait_for_cancellation()
     assert error.value.reason is LostReason.STOLEN
@@ -517,14 +515,14 @@ async def test_overwritten_write_lock_is_lost_as_stolen(redis: Redis, locks: Loc
 async def test_break_lock_breaks_one_lease_or_all(redis: Redis, make_client: MakeClient) -> None:
     """Breaking all leases admits the next waiter."""
     client, other_client = make_client(), make_client()
-    leases = [await client.reader("x").acquire() for _ in range(3)]
-    lock = other_client.writer("x")
+    leases = [await client.read_lock("x").acquire() for _ in range(3)]
+    lock = other_client.write_lock("x")
     with pytest.raises(TypeError, match="fencing_token must be an int"):
         await lock.break_lock(fencing_token="1")  # type: ignore[arg-type]
     assert await lock.break_lock(fencing_token=leases[1].fencing_token) is True
     assert await lock.break_lock(fencing_token=leases[1].fencing_token) is False
     assert len((await lock.inspect()).holders) == 2
-    (writing,) = await enqueue_in_order(redis, client.writer("x").acquire())
+    (writing,) = await enqueue_in_order(redis, client.write_lock("x").acquire())
     assert await lock.break_lock() is True
     await (await writing).release()
     assert await lock.break_lock() is False
@@ -539,10 +537,10 @@ async def test_tombstone_rejects_a_delayed_read_lock_request(
 ) -> None:
     """The request is delayed, its connection is dropped, and it arrives after the cleanup."""
     locks = make_client(proxy.url)
-    async with locks.reader("warm"):
+    async with locks.read_lock("warm"):
         pass
     late = proxy.delay_requests(0.5, script_sha("shared_acquire"))
-    acquiring = asyncio.create_task(locks.reader("x").acquire())
+    acquiring = asyncio.create_task(locks.read_lock("x").acquire())
     await wait_until(lambda: late.hits)
     proxy.kill_connections("commands")
     acquiring.cancel()
@@ -557,10 +555,10 @@ async def test_writer_timeout_reports_holder_and_admits_readers_behind_it(
     redis: Redis, make_client: MakeClient
 ) -> None:
     client, other_client = make_client(label="ours"), make_client()
-    async with client.reader("x") as lease:
-        writing = asyncio.create_task(other_client.writer("x").acquire(wait_timeout=0.5))
+    async with client.read_lock("x") as lease:
+        writing = asyncio.create_task(other_client.write_lock("x").acquire(wait_timeout=0.5))
         await wait_until(queue_length_is(redis, 1))
-        (reading,) = await enqueue_in_order(redis, other_client.reader("x").acquire())
+        (reading,) = await enqueue_in_order(redis, other_client.read_lock("x").acquire())
         with pytest.raises(LockTimeoutError) as error:
             await writing
         assert error.value.holder == lease.holder
@@ -573,7 +571,7 @@ async def test_downgrade_cancelled_at_any_step_leaves_no_state(
     redis: Redis, locks: LockClient
 ) -> None:
     async def use() -> None:
-        async with locks.writer("x") as lease:
+        async with locks.write_lock("x") as lease:
             await lease.downgrade()
 
     async def after() -> None:
@@ -593,11 +591,11 @@ async def test_acquiring_a_name_held_by_another_lock_type_raises(
     """Check every pair of incompatible lock types, in both orders."""
     factories: dict[str, Callable[[], Lock]] = {
         "lock": lambda: locks.lock("x"),
-        "reader": lambda: locks.reader("x"),
-        "writer": lambda: locks.writer("x"),
+        "read_lock": lambda: locks.read_lock("x"),
+        "write_lock": lambda: locks.write_lock("x"),
         "semaphore": lambda: locks.semaphore("x", permits=2),
     }
-    families = {"lock": 0, "reader": 1, "writer": 1, "semaphore": 2}
+    families = {"lock": 0, "read_lock": 1, "write_lock": 1, "semaphore": 2}
     for inside, first in factories.items():
         for requested, second in factories.items():
             if families[inside] == families[requested]:
@@ -618,11 +616,13 @@ async def test_read_lock_raises_if_a_plain_lock_waiter_is_queued(
     await shared_driver.redis.zadd(shared_driver.keys.queue, {f"{CLIENT_2}:7": 5})
     await shared_driver.redis.pexpire(shared_driver.keys.queue, 30_000)
     with pytest.raises(WrongLockTypeError):
-        await locks.reader("x").acquire(wait_timeout=5)
+        await locks.read_lock("x").acquire(wait_timeout=5)
     assert await shared_driver.holders() == []
 
 
-@pytest.mark.parametrize("token", [R1, W1, f"{CLIENT_1}:4s2"], ids=["reader", "writer", "permit"])
+@pytest.mark.parametrize(
+    "token", [R1, W1, f"{CLIENT_1}:4s2"], ids=["read_lock", "write_lock", "permit"]
+)
 @pytest.mark.realtime
 async def test_plain_lock_raises_if_a_shared_lock_waiter_is_queued(
     shared_driver: SharedScriptDriver, locks: LockClient, token: str
@@ -885,36 +885,38 @@ async def test_readers_and_writers_on_a_quorum_exclude_each_other(fencing: bool)
     with lock_server() as one, lock_server() as two, lock_server() as three:
         urls = [server.url for server in (one, two, three)]
         async with (
-            LockClient.quorum(urls, fencing=fencing) as client,
-            LockClient.quorum(urls, fencing=fencing) as other_client,
+            LockClient.redlock(urls, fencing=fencing) as client,
+            LockClient.redlock(urls, fencing=fencing) as other_client,
         ):
             three.kill()
-            async with client.reader("x") as first, other_client.reader("x") as second:
-                assert await client.writer("x").try_acquire() is None
+            async with client.read_lock("x") as first, other_client.read_lock("x") as second:
+                assert await client.write_lock("x").try_acquire() is None
                 assert await first.extend() > 1
-                info = await other_client.reader("x").inspect()
-                assert [holder.access for holder in info.holders] == ["reading"] * 2
+                info = await other_client.read_lock("x").inspect()
+                assert [holder.access for holder in info.holders] == ["read"] * 2
                 assert {holder.holder for holder in info.holders} == {
                     lease.holder for lease in (first, second)
                 }
                 assert sum(vote.error is None for vote in info.votes) == 2
-            async with client.writer("x").acquire(wait_timeout=5) as lease:
-                assert await other_client.reader("x").try_acquire() is None
+            async with client.write_lock("x").acquire(wait_timeout=5) as lease:
+                assert await other_client.read_lock("x").try_acquire() is None
                 with pytest.raises(RuntimeError, match="would deadlock"):
-                    await client.reader("x").acquire(wait_timeout=5)
+                    await client.read_lock("x").acquire(wait_timeout=5)
                 if fencing:
                     assert lease.fencing_token > max(first.fencing_token, second.fencing_token)
-                    assert (await client.writer("x").inspect()).fencing_token == lease.fencing_token
+                    assert (
+                        await client.write_lock("x").inspect()
+                    ).fencing_token == lease.fencing_token
                 await lease.downgrade()
-                async with other_client.reader("x").acquire(wait_timeout=5):
+                async with other_client.read_lock("x").acquire(wait_timeout=5):
                     assert await lease.extend() > 1
-                    info = await other_client.reader("x").inspect()
-                    assert [holder.access for holder in info.holders] == ["reading"] * 2
+                    info = await other_client.read_lock("x").inspect()
+                    assert [holder.access for holder in info.holders] == ["read"] * 2
             two.kill()
             with pytest.raises(QuorumError):
-                await client.reader("x").inspect()
+                await client.read_lock("x").inspect()
             with pytest.raises(QuorumError):
-                await client.reader("x").try_acquire()
+                await client.read_lock("x").try_acquire()
 
 
 @pytest.mark.deep
@@ -925,8 +927,10 @@ async def test_writer_on_a_quorum_is_exclusive_under_contention() -> None:
 
     async def work(locks: LockClient, kind: str) -> None:
         polling = Backoff(initial=0.002, maximum=0.02)
-        lock: ReadLock | WriteLock = (
-            locks.reader("x", retry=polling) if kind == "r" else locks.writer("x", retry=polling)
+        lock: Lock = (
+            locks.read_lock("x", retry=polling)
+            if kind == "r"
+            else locks.write_lock("x", retry=polling)
         )
         for _ in range(8):
             async with lock.acquire(wait_timeout=30):
@@ -939,14 +943,14 @@ async def test_writer_on_a_quorum_is_exclusive_under_contention() -> None:
 
     with lock_server() as one, lock_server() as two, lock_server() as three:
         urls = [server.url for server in (one, two, three)]
-        async with LockClient.quorum(urls) as client, LockClient.quorum(urls) as other_client:
+        async with LockClient.redlock(urls) as client, LockClient.redlock(urls) as other_client:
             await asyncio.gather(
                 *(work(locks, kind) for locks in (client, other_client) for kind in ("r", "r", "w"))
             )
     assert seen == {"r": 32, "w": 16}
 
 
-@pytest.mark.parametrize("make", [LockClient.reader, LockClient.writer])
+@pytest.mark.parametrize("make", [LockClient.read_lock, LockClient.write_lock])
 async def test_reader_and_writer_validate_options_like_a_plain_lock(
     locks: LockClient, make: Callable[..., Lock]
 ) -> None:
@@ -969,7 +973,7 @@ async def test_reader_and_writer_validate_options_like_a_plain_lock(
 
 @pytest.mark.parametrize(
     ("suffix", "access", "limit"),
-    [("", None, 1), ("r", "reading", 1), ("w", "writing", 1), ("s12", "permit", 12)],
+    [("", None, 1), ("r", "read", 1), ("w", "write", 1), ("s12", "permit", 12)],
 )
 def test_owner_token_suffix_encodes_access_mode_and_limit(
     suffix: str, access: str | None, limit: int

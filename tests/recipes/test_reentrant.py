@@ -403,7 +403,7 @@ async def test_waiting_for_another_task_is_not_a_self_deadlock(
 
 
 async def test_reentering_a_plain_lock_on_a_quorum_raises() -> None:
-    locks = LockClient.quorum([f"memory://again{n}" for n in range(3)])
+    locks = LockClient.redlock([f"memory://again{n}" for n in range(3)])
     async with locks:
         async with locks.lock("n"):
             with pytest.raises(RuntimeError, match=SELF_DEADLOCK_MESSAGE):
@@ -423,7 +423,7 @@ def test_reentrant_must_be_a_bool(locks: LockClient, value: Any) -> None:
     ("kind", "expected"),
     [
         *((kind, "already holds lock '[mn]'") for kind in list(LOCK_TYPES)[:5] if kind[0] != "r"),
-        ("writer", "acquire the lock only once"),
+        ("write_lock", "acquire the lock only once"),
         ("permit of one", "holds all of the semaphore's permits"),
     ],
 )

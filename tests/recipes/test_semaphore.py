@@ -211,7 +211,7 @@ async def test_invalid_permit_count_is_rejected(locks: LockClient) -> None:
 
 async def test_semaphore_is_not_supported_on_a_quorum() -> None:
     """A semaphore on a quorum could admit more holders than it has permits."""
-    async with LockClient.quorum([f"memory://node{n}" for n in range(3)]) as locks:
+    async with LockClient.redlock([f"memory://node{n}" for n in range(3)]) as locks:
         with pytest.raises(ValueError, match="unsafe on a quorum"):
             locks.semaphore("x", permits=2)
 

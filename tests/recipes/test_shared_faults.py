@@ -64,13 +64,17 @@ async def test_dead_waiter_of_another_lock_type_is_ignored(
     await shared_driver.redis.zadd(shared_driver.keys.alive, {f"{CLIENT_2}:7": 5})
     for key in (shared_driver.keys.queue, shared_driver.keys.alive):
         await shared_driver.redis.pexpire(key, 30_000)
-    async with locks.reader("x").acquire(wait_timeout=0):
+    async with locks.read_lock("x").acquire(wait_timeout=0):
         pass
 
 
 @pytest.mark.parametrize(
     "make",
-    [LockClient.reader, LockClient.writer, functools.partial(LockClient.semaphore, permits=2)],
+    [
+        LockClient.read_lock,
+        LockClient.write_lock,
+        functools.partial(LockClient.semaphore, permits=2),
+    ],
 )
 @pytest.mark.realtime
 async def test_unrelated_sorted_set_is_rejected_and_not_modified(
@@ -97,13 +101,13 @@ async def test_reader_with_a_lost_lease_may_wait_for_the_write_lock(
     """The task no longer holds the lock, so it is waiting only for other holders."""
     client, other_client = make_client(), make_client()
     with pytest.raises(LeaseLostError):
-        async with client.reader("x", on_lost="raise") as lease:
-            other = await other_client.reader("x").acquire()
+        async with client.read_lock("x", on_lost="raise") as lease:
+            other = await other_client.read_lock("x").acquire()
             await redis.zrem(KEY, lease.owner_token)
             with pytest.raises(LeaseLostError):
                 await lease.extend()
             releasing = asyncio.create_task(_release_after_waiter_queues(redis, other))
-            await (await client.writer("x").acquire(wait_timeout=20)).release()
+            await (await client.write_lock("x").acquire(wait_timeout=20)).release()
             await releasing
     assert await leftover_keys(redis) == []
 
@@ -118,9 +122,9 @@ async def test_task_may_wait_for_its_own_expiring_read_lock(
     locks: LockClient, options: dict[str, float]
 ) -> None:
     """The read lock expires after its TTL or `max_hold`, so the wait is not a deadlock."""
-    reader = locks.reader("x", ttl=0.3, on_lost="raise", **options)  # type: ignore[arg-type]
+    reader = locks.read_lock("x", ttl=0.3, on_lost="raise", **options)  # type: ignore[arg-type]
     with pytest.raises(LeaseLostError):
-        async with reader, locks.writer("x", ttl=0.3).acquire(wait_timeout=20) as lease:
+        async with reader, locks.write_lock("x", ttl=0.3).acquire(wait_timeout=20) as lease:
             lease.check()
 
 
@@ -149,12 +153,12 @@ async def test_downgraded_writer_gets_the_reader_self_deadlock_error(
     redis: Redis, locks: LockClient, make_client: MakeClient
 ) -> None:
     """The task is now a reader, so the error must not suggest `downgrade()`."""
-    async with locks.writer("x") as lease:
+    async with locks.write_lock("x") as lease:
         await lease.downgrade()
-        writing = asyncio.create_task(make_client().writer("x").acquire(wait_timeout=20))
+        writing = asyncio.create_task(make_client().write_lock("x").acquire(wait_timeout=20))
         await wait_until(queue_length_is(redis, 1))
         with pytest.raises(RuntimeError, match="queue behind that writer"):
-            await locks.reader("x").acquire()
+            await locks.read_lock("x").acquire()
     await (await writing).release()
 
 
@@ -169,7 +173,7 @@ async def test_shared_locks_can_be_extended_when_server_is_out_of_memory() -> No
         Redis.from_url(server.url) as admin,
         LockClient.from_url(server.url) as locks,
     ):
-        kinds = (locks.reader("r"), locks.semaphore("s", permits=2), locks.writer("w"))
+        kinds = (locks.read_lock("r"), locks.semaphore("s", permits=2), locks.write_lock("w"))
         leases = [await lock.acquire() for lock in kinds]
         for lease in leases:
             await lease.extend()  # Load the script now, because that needs memory too.
@@ -180,13 +184,13 @@ async def test_shared_locks_can_be_extended_when_server_is_out_of_memory() -> No
         await admin.config_set("maxmemory", 0)
 
 
-@pytest.mark.parametrize("kind", ["lock", "reader"])
+@pytest.mark.parametrize("kind", ["lock", "read_lock"])
 async def test_release_that_receives_an_acquire_reply_does_not_hang(
     make_client: MakeClient, proxy: ChaosProxy, kind: str
 ) -> None:
     """The release's reply is dropped, so each later reply is matched with the previous request."""
     locks = make_client(proxy.url, request_timeout=0.5)
-    make = locks.lock if kind == "lock" else locks.reader
+    make = locks.lock if kind == "lock" else locks.read_lock
     lease = await make("x").acquire()
     proxy.drop_replies(
         1, traffic.original_script_sha("release" if kind == "lock" else "shared_release")
@@ -221,12 +225,12 @@ async def test_downgraded_writer_is_restored_on_a_node_that_has_a_reader(
         await quorum_servers.warm_up(client)
         await quorum_servers.warm_up(other_client, "warm 2")
         quorum.proxies[0].black_hole()
-        async with client.writer("x") as lease:
+        async with client.write_lock("x") as lease:
             await lease.downgrade()
-            async with other_client.reader("x").acquire(wait_timeout=5):
+            async with other_client.read_lock("x").acquire(wait_timeout=5):
                 quorum.proxies[0].heal()
                 await wait_until(functools.partial(_has_holder_count, quorum, 0, 2), 20)
-                assert await other_client.writer("x").try_acquire() is None
+                assert await other_client.write_lock("x").try_acquire() is None
                 quorum.proxies[1].black_hole()
                 await asyncio.sleep(1.5)
                 lease.check()
@@ -241,7 +245,7 @@ async def test_downgrade_on_a_quorum_is_retried_after_a_lost_reply(quorum: Quoru
     """One node is unresponsive, and another node's connection drops before its reply arrives."""
     async with quorum.open_client(ttl=5) as locks:
         await quorum_servers.warm_up(locks)
-        async with locks.writer("x") as lease:
+        async with locks.write_lock("x") as lease:
             await lease.extend()
             quorum.proxies[2].black_hole()
             lost = traffic.drop_script_replies(quorum.proxies[0], "shared_confirm")

@@ -55,12 +55,12 @@ async def test_arguments_context_and_exceptions_are_passed_through() -> None:
         _ = await run_in_thread(wait_for_cancellation)
 
 
-@pytest.mark.parametrize("api", ["run", "partition", "election", "locked", "once"])
+@pytest.mark.parametrize("api", ["run_job", "partitioner", "election", "locked", "once"])
 async def test_repeated_cancellation_keeps_the_lock_until_the_thread_returns(
     locks: LockClient, work: BlockingWork, api: str
 ) -> None:
     async def partition() -> None:
-        async with locks.partition("a", ["b"], work.run):
+        async with locks.partitioner("a", ["b"], work.run):
             await wait_for_cancellation()
 
     async def election() -> None:
@@ -68,12 +68,12 @@ async def test_repeated_cancellation_keeps_the_lock_until_the_thread_returns(
             await work.run()
 
     async def run() -> None:
-        await locks.run("a:b", work.run, every=60)
+        await locks.run_job("a:b", work.run, every=60)
 
-    locked, once = locks.locked("a:b")(work.run), locks.once("a:b", keep=60)(work.run)
+    locked, once = locks.locked("a:b")(work.run), locks.once("a:b", result_ttl=60)(work.run)
     calls = {
-        "run": run,
-        "partition": partition,
+        "run_job": run,
+        "partitioner": partition,
         "election": election,
         "locked": locked,
         "once": once,
@@ -146,7 +146,7 @@ async def test_lease_can_be_extended_while_asyncio_run_shuts_down(
 
     async def serve() -> None:
         async with LockClient.from_url(server.url) as locks:
-            await locks.run("n", export, every=60)
+            await locks.run_job("n", export, every=60)
 
     async def main() -> None:
         tasks.append(asyncio.create_task(serve()))

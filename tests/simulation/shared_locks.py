@@ -90,7 +90,7 @@ class SharedLockProcess(ClientProcess):
         is_writer = rng.random() < 0.4
         wait_timeout = rng.choice((0.0, 0.5, 5.0, 60.0))
         max_holders: float = self._permits or (1 if is_writer else math.inf)
-        lock: Any = (self.client.writer if is_writer else self.client.reader)("a")
+        lock: Any = (self.client.write_lock if is_writer else self.client.read_lock)("a")
         if self._permits:
             lock = self.client.semaphore("a", permits=self._permits)
         async with lock.acquire(wait_timeout=wait_timeout) as lease:

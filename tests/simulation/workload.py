@@ -457,7 +457,7 @@ def create_client(servers: Sequence[Redis], options: WorkloadOptions, *, label: 
     if len(servers) == 1:
         factory = partial(LockClient, servers[0])
     else:
-        factory = partial(LockClient.quorum, servers, fencing=options.fencing)
+        factory = partial(LockClient.redlock, servers, fencing=options.fencing)
     return factory(
         prefix=PREFIX,
         ttl=options.ttl_s,

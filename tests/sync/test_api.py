@@ -19,6 +19,7 @@ import redis.asyncio
 import aiodlock
 from aiodlock import LeaseLostError, LockEvent, LockTimeoutError, LostReason, Observer, sync
 from aiodlock.sync import Lease, LockClient
+from aiodlock.sync._client import ClientOptions, RedlockOptions, UrlOptions
 from aiodlock.testing import LockServer
 from tests.support.internals import background_loop
 from tests.support.polling import HANG_TIMEOUT_S, block_until
@@ -88,21 +89,25 @@ async def test_blocking_and_async_clients_share_locks_and_tickets(
 
 
 def test_shared_locks_and_multi_lock(locks: LockClient) -> None:
-    with locks.writer("rw") as lease:
-        assert in_new_thread(locks.reader("rw").try_acquire) is None
+    with locks.write_lock("rw") as lease:
+        assert in_new_thread(locks.read_lock("rw").try_acquire) is None
         lease.downgrade()
-        assert in_new_thread(lambda: locks.reader("rw").acquire().release())
+        assert in_new_thread(lambda: locks.read_lock("rw").acquire().release())
     semaphore = locks.semaphore("s", permits=2)
     with semaphore as outer:
         with semaphore as inner:
             assert in_new_thread(semaphore.try_acquire) is None
         assert (outer.state, inner.state) == ("held", "released")
-    with locks.all("b", "a") as leases:
+    with locks.multi_lock("b", "a") as leases:
         assert [(name, lease.state) for name, lease in leases.items()] == [
             ("a", "held"),
             ("b", "held"),
         ]
-    with locks.lock("b"), pytest.raises(LockTimeoutError), locks.all("a", "b", wait_timeout=0):
+    with (
+        locks.lock("b"),
+        pytest.raises(LockTimeoutError),
+        locks.multi_lock("a", "b", wait_timeout=0),
+    ):
         pass
     assert locks.lock("a").acquire().release()
 
@@ -135,20 +140,27 @@ def test_decorator_rejects_functions_whose_body_runs_later(locks: LockClient) ->
 @pytest.mark.parametrize(
     ("options", "function"),
     [
-        (sync.ClientOptions, aiodlock.LockClient),
-        (sync.UrlOptions, aiodlock.LockClient.from_url),
+        (ClientOptions, aiodlock.LockClient),
+        (UrlOptions, aiodlock.LockClient.from_url),
+        (RedlockOptions, aiodlock.LockClient.redlock),
         (sync.LockOptions, aiodlock.LockClient.lock),
     ],
 )
 def test_option_types_list_every_option_of_the_async_client(options: type, function: Any) -> None:
     parameters = inspect.signature(function).parameters.values()
     expected = {each.name for each in parameters if each.kind is each.KEYWORD_ONLY}
-    assert set(options.__annotations__) == expected - {"on_lost", "max_stall"}
+    assert set(options.__annotations__) == expected - {"on_lost", "max_stall", "fencing"}
 
 
 def test_invalid_options_are_rejected_without_contacting_the_server() -> None:
     client: Any = LockClient.from_url("redis://localhost:1")
-    for method in (client.lock, client.reader, client.writer, client.all, client.locked):
+    for method in (
+        client.lock,
+        client.read_lock,
+        client.write_lock,
+        client.multi_lock,
+        client.locked,
+    ):
         with pytest.raises(TypeError, match=r"no 'on_lost' option.*lease\.check"):
             method("a", on_lost="raise")
         with pytest.raises(ValueError, match="ttl"):
@@ -162,7 +174,7 @@ def test_blocking_redis_client_is_rejected_with_advice() -> None:
     with pytest.raises(TypeError, match=r"got a blocking client \(redis.*LockClient\.from_url"):
         LockClient(blocking)
     with pytest.raises(TypeError, match=r"got a blocking client \(redis.*LockClient\.from_url"):
-        LockClient.quorum([blocking] * 3)
+        LockClient.redlock([blocking] * 3)
 
 
 def test_supplied_async_redis_client_is_closed_with_the_lock_client(server: LockServer) -> None:
@@ -181,7 +193,7 @@ async def test_waiting_in_a_running_event_loop_is_rejected(locks: LockClient) ->
         lock.acquire,
         lock.try_acquire,
         lock.__enter__,
-        locks.all("b").__enter__,
+        locks.multi_lock("b").__enter__,
         lease.wait_lost,
     ):
         with pytest.raises(RuntimeError, match=r"aiodlock\.LockClient.*asyncio\.to_thread"):
@@ -213,8 +225,8 @@ def test_new_thread_does_not_inherit_the_lease_of_a_finished_thread(locks: LockC
 def test_thread_that_would_wait_for_itself_gets_an_error(locks: LockClient) -> None:
     with locks.lock("a"), pytest.raises(RuntimeError, match="this thread already holds"):
         locks.lock("a").acquire()
-    with locks.reader("b"), pytest.raises(RuntimeError, match="This thread already holds"):
-        locks.writer("b").acquire()
+    with locks.read_lock("b"), pytest.raises(RuntimeError, match="This thread already holds"):
+        locks.write_lock("b").acquire()
 
 
 def test_another_thread_can_exit_only_a_single_open_block(locks: LockClient) -> None:

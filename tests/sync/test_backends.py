@@ -79,7 +79,7 @@ def clients(
     factories: dict[str, Callable[..., LockClient]] = {
         **{name: functools.partial(LockClient.from_url, url) for name, url in urls.items()},
         "memory": functools.partial(LockClient.from_url, "memory://"),
-        "quorum": functools.partial(LockClient.quorum, [each.url for each in servers[:3]]),
+        "quorum": functools.partial(LockClient.redlock, [each.url for each in servers[:3]]),
         "supplied sentinel": functools.partial(LockClient, primary, prefix="supplied:"),
         "supplied cluster": functools.partial(
             LockClient, optional_cluster.client(), prefix="supplied:"

@@ -61,7 +61,7 @@ def run_with_interruption(scenario: Callable[[], object], step: int) -> bool:
 @pytest.mark.parametrize("kind", ["lock", "reentrant", "multi-lock"])
 def test_block_interrupted_at_every_step_leaves_the_lock_free(locks: LockClient, kind: str) -> None:
     lock = locks.lock("a", reentrant=kind == "reentrant")
-    manager = locks.all("a", "b") if kind == "multi-lock" else lock
+    manager = locks.multi_lock("a", "b") if kind == "multi-lock" else lock
 
     def scenario() -> None:
         with manager:

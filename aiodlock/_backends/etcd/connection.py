@@ -114,7 +114,8 @@ class EtcdGateway:
 
         Raises:
             TransientError: The request failed, but etcd may have applied it or may apply it later.
-            PermissionDeniedError: etcd rejected the request. The caller must set the error's lock name.
+            PermissionDeniedError: etcd rejected the request. The caller must set the error's lock
+                name.
         """
         await self._check_version()
         auth_header = await self._authenticate()

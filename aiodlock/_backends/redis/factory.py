@@ -156,13 +156,6 @@ class RedisFactory(BackendFactory):
         )
 
     def copy_for_stall_guard(self) -> RedisFactory | None:
-        if self._client_factory is None:
-            raise UnsupportedFeatureError(
-                "'max_stall' is not supported when you pass a redis-py client to LockClient, "
-                "because that client's callbacks may depend on the event loop that is blocked. "
-                "Use LockClient.from_url() instead. For Sentinel or Cluster, pass a "
-                "redis+sentinel:// or redis+cluster:// URL."
-            )
         if self._url is None:  # The client uses an in-process fakeredis server.
             return None
         return copy.copy(self)

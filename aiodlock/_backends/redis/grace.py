@@ -210,8 +210,8 @@ class GraceBackend(RedisBackend):
     def _convert_to_refusal(self, error: TransientError, name: str) -> Refused:
         """Convert the server's "grace period in progress" error to a `Refused` result.
 
-        Raise `PermissionDeniedError` if `error` shows that the server cannot support `failover_grace`.
-        Raise any other error unchanged.
+        Raise `PermissionDeniedError` if `error` shows that the server cannot support
+        `failover_grace`. Raise any other error unchanged.
         """
         cause = error.__cause__
         if isinstance(cause, ClusterCrossSlotError):

@@ -133,11 +133,11 @@ def _merge_holder_records(
         0
     ]
     deciding_record = sorted(records, key=_ttl_sort_key, reverse=True)[majority - 1]
-    is_reader = any(record.access == "reading" for record in records)
+    is_reader = any(record.access == "read" for record in records)
     return next(record for record in records if record.fencing_token == fencing_token)._replace(
         ttl_left=deciding_record.ttl_left,
         fencing_token=fencing_token if fencing and node_count >= majority else None,
-        access="reading" if is_reader else deciding_record.access,
+        access="read" if is_reader else deciding_record.access,
     )
 
 

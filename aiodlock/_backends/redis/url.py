@@ -171,7 +171,7 @@ def _get_topology(scheme: str) -> Topology:
         f"Unsupported URL scheme {scheme!r}. For Redis and Valkey, use redis://, unix://, "
         "redis+sentinel:// or redis+cluster://. For TLS, replace 'redis' with 'rediss'. The "
         "schemes postgresql://, etcd:// and zookeeper:// are also supported, except in "
-        "LockClient.quorum()."
+        "LockClient.redlock()."
     )
 
 
@@ -181,7 +181,7 @@ def _get_endpoints(url: ParsedUrl, topology: Topology, port: int) -> tuple[Endpo
     if topology == "standalone" and len(url.endpoints) > 1:
         raise ValueError(
             "Invalid URL: only redis+sentinel:// and redis+cluster:// accept several hosts. For "
-            "Redlock, pass one URL per server to LockClient.quorum()."
+            "Redlock, pass one URL per server to LockClient.redlock()."
         )
     # Remove duplicates, because a Sentinel that is listed twice would count twice in a majority.
     endpoints = url.endpoints or (Endpoint("", port),)

@@ -138,7 +138,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             and cooldown_until > clock.now()
             and contender.queue is not None
         ):
-            # Users cannot request a cooldown (`min_hold`) on ZooKeeper, but `LockClient.run`
+            # Users cannot request a cooldown (`min_hold`) on ZooKeeper, but `LockClient.run_job`
             # requests one internally to delay the retry of a failed job. Keep the znode until the
             # cooldown ends, so that the lock stays unavailable.
             contender.expire_at(cooldown_until)

@@ -73,11 +73,11 @@ class TickRecords:
         return newer.tick
 
     async def write(
-        self, backend: Backend, holder: str, tick: int, now: float, *, keep_s: float
+        self, backend: Backend, holder: str, tick: int, now: float, *, ttl_s: float
     ) -> None:
         """Record that the run scheduled at `tick` has completed, unless a later run is recorded.
 
-        The record expires after `keep_s` seconds.
+        The record expires after `ttl_s` seconds.
         """
         message = f"Failed to save the last run time of job {self._job_name!r}"
         with translate_errors(message, name=self._job_name):
@@ -91,9 +91,9 @@ class TickRecords:
                 await backend.force_release(
                     older.name, value, is_shared=False, timeout=self._timeout
                 )
-            await self._create(backend, older.name, tokens.format_tick_holder(holder, tick), keep_s)
+            await self._create(backend, older.name, tokens.format_tick_holder(holder, tick), ttl_s)
 
-    async def _create(self, backend: Backend, name: str, holder: str, keep_s: float) -> None:
+    async def _create(self, backend: Backend, name: str, holder: str, ttl_s: float) -> None:
         secret = next(tokens.generate_secret_numbers())
         acquisition = EXCLUSIVE_POLICY.create_acquisition(name, holder, secret)
         released = None
@@ -104,7 +104,7 @@ class TickRecords:
         finally:
             if acquisition.needs_release:
                 released = await backend.release(
-                    acquisition, timeout=self._timeout, cooldown_until=clock.now() + keep_s
+                    acquisition, timeout=self._timeout, cooldown_until=clock.now() + ttl_s
                 )
         if not isinstance(response, Granted):
             raise TransientError(

@@ -32,7 +32,7 @@ from .schedule import CronSchedule
 _log = logging.getLogger("aiodlock")
 
 _DAY_S: Final = 86_400
-_DEFAULT_GRACE_S: Final = 300.0
+_DEFAULT_MISFIRE_GRACE_S: Final = 300.0
 # An asyncio timer does not notice when the system time is changed. A job that is waiting for its
 # next run therefore wakes up at this interval to check the time.
 _CLOCK_CHECK_INTERVAL_S: Final = 1.0
@@ -45,23 +45,26 @@ _RECORD_RETENTION_S: Final = _DAY_S
 
 
 class _Takeover:
-    """Decides whether an instance that is waiting for the lock may start a run after `grace`.
+    """Decides whether a waiting instance may start a run after `misfire_grace`.
 
-    `grace` limits how late a run may start, and must not prevent the recovery of a long run that
-    started on time. While an instance keeps finding a holder, it therefore counts `grace` from when
-    that holder's lease would expire. Waiting for the server or for a cooldown earns no extra time.
+    `misfire_grace` limits how late a run may start, and must not prevent the recovery of a long run
+    that started on time. While an instance keeps finding a holder, it therefore counts
+    `misfire_grace` from when that holder's lease would expire. Waiting for the server or for a
+    cooldown earns no extra time.
     """
 
-    def __init__(self, schedule: CronSchedule, grace: float) -> None:
+    def __init__(self, schedule: CronSchedule, misfire_grace: float) -> None:
         self._schedule = schedule
-        self._grace = grace
+        self._misfire_grace = misfire_grace
         self._start_by = self._take_over_by = self._next_tick = -math.inf
 
     def begin_wait(self) -> None:
         """Note which run the instance is about to wait for, if it is in time for one."""
         now = time.time()
-        tick = self._schedule.find_due(now - self._grace, now, self._grace).to_run
-        self._start_by = self._take_over_by = -math.inf if tick is None else tick + self._grace
+        tick = self._schedule.find_due(now - self._misfire_grace, now, self._misfire_grace).to_run
+        self._start_by = self._take_over_by = (
+            -math.inf if tick is None else tick + self._misfire_grace
+        )
         self._next_tick = self._schedule.find_next(now)
 
     def on_refused(self, refused: Refused) -> None:
@@ -70,7 +73,7 @@ class _Takeover:
         if tokens.is_cooldown(refused.value):  # The run has failed, and is not in progress.
             self._take_over_by = self._start_by
         elif now <= self._take_over_by and not refused.is_grace_period:
-            self._take_over_by = now + (refused.ttl_left or 0) + self._grace
+            self._take_over_by = now + (refused.ttl_left or 0) + self._misfire_grace
 
     def is_allowed(self, now: float) -> bool:
         """Return whether the run may start now, however late it is."""
@@ -78,26 +81,34 @@ class _Takeover:
 
 
 class CronRunner:
-    """Runs a job on a cron schedule. Implements `LockClient.run(cron=...)`.
+    """Runs a job on a cron schedule. Implements `LockClient.run_job(cron=...)`.
 
     Args:
         job: The job to run.
         cron, timezone: The times at which to run the job. See `CronSchedule`.
-        grace: How many seconds after its scheduled time a run may still start, or None for the
-            default of 300.
+        misfire_grace: How many seconds after its scheduled time a run may still start, or None for
+            the default of 300.
     """
 
     _runtime: ClientRuntime  # Set before each acquisition.
 
     def __init__(
-        self, job: Job, cron: str, timezone: str | tzinfo | None, grace: float | timedelta | None
+        self,
+        job: Job,
+        cron: str,
+        timezone: str | tzinfo | None,
+        misfire_grace: float | timedelta | None,
     ) -> None:
         self._job = job
         self._schedule = CronSchedule(cron, timezone)
         self._records = TickRecords(job.lock.name, job.request_timeout)
-        grace = _DEFAULT_GRACE_S if grace is None else to_seconds(grace)
-        self._grace = validate_seconds("grace", grace, minimum=1, maximum=366 * _DAY_S)
-        self._takeover = _Takeover(self._schedule, self._grace)
+        misfire_grace = (
+            _DEFAULT_MISFIRE_GRACE_S if misfire_grace is None else to_seconds(misfire_grace)
+        )
+        self._misfire_grace = validate_seconds(
+            "misfire_grace", misfire_grace, minimum=1, maximum=366 * _DAY_S
+        )
+        self._takeover = _Takeover(self._schedule, self._misfire_grace)
         job.on_refused = self._takeover.on_refused
         # All runs that were scheduled up to this POSIX timestamp have either succeeded or been
         # skipped.
@@ -116,10 +127,12 @@ class CronRunner:
     def _find_starting_point(self, now: float) -> float:
         """Return the timestamp after which a newly started job should look for scheduled runs.
 
-        This is normally `now`. If any runs were due in the last `grace` seconds, return the time
-        one second before the latest of them, so that the job can still catch up on that run.
+        This is normally `now`. If any runs were due in the last `misfire_grace` seconds, return the
+        time one second before the latest of them, so that the job can still catch up on that run.
         """
-        due_tick = self._schedule.find_due(now - self._grace, now, self._grace).to_run
+        due_tick = self._schedule.find_due(
+            now - self._misfire_grace, now, self._misfire_grace
+        ).to_run
         return now if due_tick is None else due_tick - 1
 
     async def run(self) -> None:
@@ -169,7 +182,8 @@ class CronRunner:
         get_controller(lease).scheduled_at = self._schedule.to_datetime(tick)
         if tick != self._current_tick:
             # This is a new scheduled run, so reset the retry backoff. A run is retried for at most
-            # `grace` seconds, and a long backoff left over from earlier runs could exceed that.
+            # `misfire_grace` seconds, and a long backoff left over from earlier runs could exceed
+            # that.
             self._current_tick, self._next_tick = tick, self._schedule.find_next(tick)
             self._job.backoff.reset()
         overdue_after = self._find_start_deadline(int(self._next_tick)) - time.time()
@@ -198,7 +212,7 @@ class CronRunner:
 
     def _find_start_deadline(self, tick: int) -> float:
         """Return the timestamp after which the run scheduled at `tick` is skipped."""
-        return min(tick + self._grace, self._schedule.find_next(tick))
+        return min(tick + self._misfire_grace, self._schedule.find_next(tick))
 
     async def _find_tick_to_run(self) -> int | None:
         """Return the scheduled time of the run that is due, or None. Log any missed runs."""
@@ -213,8 +227,8 @@ class CronRunner:
             self._unrecorded_tick = int(recorded)
         self._has_read_records = True
         now = time.time()
-        grace = math.inf if self._takeover.is_allowed(now) else self._grace
-        due = self._schedule.find_due(self._handled_until, now, grace)
+        misfire_grace = math.inf if self._takeover.is_allowed(now) else self._misfire_grace
+        due = self._schedule.find_due(self._handled_until, now, misfire_grace)
         if due.skipped is not None:
             self._log_skipped(*due.skipped)
             self._handled_until = due.skipped[1]
@@ -224,26 +238,26 @@ class CronRunner:
         """Return whether the record of the run at `recorded` must be written again.
 
         The record stops other instances from repeating the run, so it must last as long as the run
-        may still be started (up to `grace` seconds late). Its expiry is based on the schedule at
-        the time of writing, so a schedule change can make it expire too soon. For example, an
-        hourly job's record lasts about a day, which is too short if the job becomes weekly with a
-        `grace` of three days.
+        may still be started (up to `misfire_grace` seconds late). Its expiry is based on the
+        schedule at the time of writing, so a schedule change can make it expire too soon. For
+        example, an hourly job's record lasts about a day, which is too short if the job becomes
+        weekly with a `misfire_grace` of three days.
         """
         now = time.time()
-        tick = self._schedule.find_due(now - self._grace, now, self._grace).to_run
+        tick = self._schedule.find_due(now - self._misfire_grace, now, self._misfire_grace).to_run
         if tick is None or tick > recorded:
             return False
-        return recorded + _RECORD_RETENTION_S < tick + self._grace + MAX_CLOCK_SKEW_S
+        return recorded + _RECORD_RETENTION_S < tick + self._misfire_grace + MAX_CLOCK_SKEW_S
 
     def _log_skipped(self, first: int, last: int) -> None:
         start, end = (self._schedule.to_datetime(tick).isoformat() for tick in (first, last))
         _log.warning(
             "Job %r skipped %s, because it is now too late to catch up. A missed or failed run is "
             "skipped if it is more than %g s late or if the next run is already due. To change the "
-            "time limit, set the 'grace' option.",
+            "time limit, set the 'misfire_grace' option.",
             self._job.lock.name,
             f"the run due at {start}" if first == last else f"the runs due from {start} to {end}",
-            self._grace,
+            self._misfire_grace,
             extra={"lock_name": self._job.lock.name},
         )
 
@@ -270,9 +284,9 @@ class CronRunner:
         delay is limited, because every request has a timeout.
         """
         now = time.time()
-        keep_s = max(0.0, self._schedule.find_next(tick) - now) + _RECORD_RETENTION_S
+        ttl_s = max(0.0, self._schedule.find_next(tick) - now) + _RECORD_RETENTION_S
         task = asyncio.create_task(
-            self._records.write(self._runtime.backend, lease.holder, tick, now, keep_s=keep_s),
+            self._records.write(self._runtime.backend, lease.holder, tick, now, ttl_s=ttl_s),
             name=f"aiodlock tick record {lease.name!r}",
         )
         cancelled = await wait_shielded(task, timeout=math.inf)

@@ -96,17 +96,17 @@ class CronSchedule:
             if self.to_datetime(minute).replace(tzinfo=None) == local:
                 yield minute
 
-    def find_due(self, after: float, now: float, grace: float) -> DueTicks:
+    def find_due(self, after: float, now: float, misfire_grace: float) -> DueTicks:
         """Return which run to start and which runs to skip, among those that are due.
 
         A run is due if its scheduled time is later than `after` and no later than `now`. Only the
-        latest due run is started, and only if it is at most `grace` seconds late.
+        latest due run is started, and only if it is at most `misfire_grace` seconds late.
         """
         first = self.find_next(after)
         if first > now:
             return DueTicks(None, None)
         latest = self._find_latest(first, now)
-        if now > latest + grace:
+        if now > latest + misfire_grace:
             return DueTicks(None, (first, latest))
         if latest == first:
             return DueTicks(latest, None)

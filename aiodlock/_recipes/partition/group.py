@@ -53,7 +53,7 @@ class PartitionGroup:
     def make_item_locks(self, items: object) -> dict[str, Lock]:
         """Validate the user's item list, and return a mapping from item name to lock."""
         if isinstance(items, str | bytes) or not isinstance(items, Iterable):
-            raise TypeError(f"'names' must be a collection of str; got {describe_value(items, 60)}")
+            raise TypeError(f"'items' must be a collection of str; got {describe_value(items, 60)}")
         return {name: self.make_item_lock(name) for name in items}
 
 
@@ -81,7 +81,7 @@ def is_member(record: HolderRecord) -> bool:
 
     Other code could also hold a read lock with the group's name. Such holders are not members.
     """
-    return record.access == "reading" and tokens.is_partition_member_token(record.owner_token)
+    return record.access == "read" and tokens.is_partition_member_token(record.owner_token)
 
 
 class _MembershipPolicy(LockPolicy):

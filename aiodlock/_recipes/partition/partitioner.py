@@ -25,9 +25,9 @@ from .member import PartitionMember
 class Partitioner:
     """Divides a list of items among the running instances of a service.
 
-    Returned by `LockClient.partition`. The instances that share the items form a group. An instance
-    is a member of the group while it is inside `async with partitioner`. You can call the `owner`
-    method without joining the group.
+    Returned by `LockClient.partitioner`. The instances that share the items form a group. An
+    instance is a member of the group while it is inside `async with partitioner`. You can call the
+    `owner` method without joining the group.
     """
 
     def __init__(
@@ -51,14 +51,14 @@ class Partitioner:
         """
         return frozenset() if self._member is None else self._member.owned
 
-    async def owner(self, name: str) -> str | None:
-        """Return the member that holds the item `name`, or None if the item has no owner.
+    async def owner(self, item: str) -> str | None:
+        """Return the member that holds `item`, or None if the item has no owner.
 
         This method only reads from the server, so it is safe to cancel. The item may already have a
         different owner when you receive the result.
 
         Args:
-            name: The name of an item. Do not prefix it with the group's name.
+            item: The name of an item. Do not prefix it with the group's name.
 
         Returns:
             The owner's `lease.holder`, in the form `<label>:<client id>`, or None.
@@ -67,16 +67,16 @@ class Partitioner:
             ServerUnreachableError: The server did not respond within `request_timeout`.
             PermissionDeniedError: The server denied a required command.
             WrongLockTypeError: The key holds other data or a different type of lock.
-            TypeError, ValueError: `name` is invalid.
+            TypeError, ValueError: `item` is invalid.
         """
-        return (await self._group.make_item_lock(name).inspect()).holder
+        return (await self._group.make_item_lock(item).inspect()).holder
 
     async def __aenter__(self) -> Self:
         if self._make_member is None:
             raise TypeError(
                 f"Cannot join partition group {self.name!r}: this partitioner was created without "
-                "the 'names' and 'serve' arguments, so it only supports owner(). To join the "
-                "group, pass both arguments to partition()."
+                "the 'items' and 'serve' arguments, so it only supports owner(). To join the "
+                "group, pass both arguments to partitioner()."
             )
         if self._member is not None:
             raise RuntimeError(f"Partitioner {self.name!r} has already been entered")
@@ -145,27 +145,27 @@ class Partitioner:
 
 
 def create_partitioner(
-    group: PartitionGroup, names: ItemProvider | None, serve: object, refresh: object, retry: object
+    group: PartitionGroup, items: ItemProvider | None, serve: object, refresh: object, retry: object
 ) -> Partitioner:
-    """Validate the arguments of `LockClient.partition`, and create its result."""
+    """Validate the arguments of `LockClient.partitioner`, and create its result."""
     refresh, retry = validate_ttl("refresh", refresh), validate_retry(retry)
-    if names is None and serve is None:
+    if items is None and serve is None:
         return Partitioner(group, None)
-    if names is None or serve is None:
+    if items is None or serve is None:
         raise TypeError(
-            "partition() requires both the 'names' and 'serve' arguments to join the group, "
+            "partitioner() requires both the 'items' and 'serve' arguments to join the group, "
             "but got only one of them. If you only need Partitioner.owner(), omit both."
         )
-    if isinstance(names, Collection):
-        group.make_item_locks(names)
+    if isinstance(items, Collection):
+        group.make_item_locks(items)
     else:
         validate_async_function(
-            names, "partition(names=...), unless given a collection,", "no arguments", 0
+            items, "partitioner(items=...), unless given a collection,", "no arguments", 0
         )
     serve_item = adapt_to_take_lease(
-        serve, "partition()", "the item name and, optionally, its lease", 1
+        serve, "partitioner()", "the item name and, optionally, its lease", 1
     )
     return Partitioner(
         group,
-        lambda: PartitionMember(group, names, serve_item, refresh_interval=refresh, retry=retry),
+        lambda: PartitionMember(group, items, serve_item, refresh_interval=refresh, retry=retry),
     )

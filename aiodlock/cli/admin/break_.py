@@ -201,7 +201,7 @@ def _print_json_result(
 async def _break_lease(admin: AdminClient, name: str, lease: HolderRecord) -> bool:
     """Force-release this specific lease. Return False if it had already ended."""
     name = LiteralName(name)
-    lock = admin.locks.lock(name) if lease.access is None else admin.locks.reader(name)
+    lock = admin.locks.lock(name) if lease.access is None else admin.locks.read_lock(name)
     if lease.fencing_token is not None:
         return await lock.break_lock(fencing_token=lease.fencing_token)
     # A lock that was acquired by another library has no fencing token, so identify the lease by the

@@ -27,8 +27,8 @@ _UNKNOWN_TYPE: Final = "unknown type"
 _PARTITION_HEADER: Final = ("partition", "member", "items", "rebalancing")
 _KIND_BY_ACCESS: Final[dict[Access | None, str]] = {
     None: "lock",
-    "reading": "readers",
-    "writing": "writer",
+    "read": "readers",
+    "write": "writer",
     "permit": "semaphore",
 }
 
@@ -386,7 +386,7 @@ def _build_holder_fields(record: HolderRecord) -> list[tuple[str, str]]:
     age_note = (
         f" (acquired {format_duration(record.held_for)} ago)" if record.held_for is not None else ""
     )
-    access_note = f", {record.access}" if record.access in ("reading", "writing") else ""
+    access_note = f", {record.access} lock" if record.access in ("read", "write") else ""
     state_note = " (released; in cooldown until the TTL expires)" if _is_cooldown(record) else ""
     if is_ticket(record.value):
         state_note = " (being transferred; waiting for another process to adopt it)"

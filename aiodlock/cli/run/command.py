@@ -287,7 +287,7 @@ def _is_periodic(args: argparse.Namespace) -> bool:
 def _build_periodic_job_runner(
     client: LockClient, args: argparse.Namespace
 ) -> functools.partial[Coroutine[Any, Any, None]]:
-    """Return a `functools.partial` that calls `client.run` with the command-line options.
+    """Return a `functools.partial` that calls `client.run_job` with the command-line options.
 
     Its only remaining argument is the job function.
     """
@@ -301,12 +301,12 @@ def _build_periodic_job_runner(
     async def noop() -> None: ...
 
     run = functools.partial(
-        client.run,
+        client.run_job,
         args.name,
         every=args.every,
         cron=args.cron,
         timezone=args.timezone,
-        grace=args.grace,
+        misfire_grace=args.grace,
         ttl=args.ttl,
         max_hold=args.max_hold,
     )
@@ -327,9 +327,9 @@ def _build_lock(client: LockClient, args: argparse.Namespace) -> Lock:
     if args.permits is not None:
         return client.semaphore(name, permits=args.permits, **options)
     if args.reader:
-        return client.reader(name, **options)
+        return client.read_lock(name, **options)
     if args.writer:
-        return client.writer(name, **options)
+        return client.write_lock(name, **options)
     return client.lock(name, min_hold=args.min_hold, **options)
 
 

@@ -78,7 +78,8 @@ async def run_periodically(
 
     Args:
         client: The client, which is closed afterwards.
-        job: `client.run` with all arguments already bound, except the function to run periodically.
+        job: `client.run_job` with all arguments already bound, except the function to run
+            periodically.
         command: The program and its arguments.
 
     Raises:

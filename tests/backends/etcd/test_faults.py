@@ -114,7 +114,7 @@ async def test_cancelling_multi_lock_extend_or_inspect_leaves_no_keys(harness: E
     )
 
     async def use() -> None:
-        async with locks.all("a", "b") as leases:
+        async with locks.multi_lock("a", "b") as leases:
             await leases["a"].extend(60)
             await locks.lock("a").inspect()
 

@@ -41,9 +41,9 @@ def test_unsupported_recipes_raise_a_helpful_error() -> None:
     locks = LockClient.from_url("etcd://a")
     for method, options in [
         ("semaphore", {"permits": 2}),
-        ("reader", {}),
-        ("writer", {}),
-        ("once", {"keep": 1}),
+        ("read_lock", {}),
+        ("write_lock", {}),
+        ("once", {"result_ttl": 1}),
         ("adopt", {}),
     ]:
         with pytest.raises(ValueError, match=r"not supported .*etcd.*; use Redis"):

@@ -219,7 +219,7 @@ async def test_overdue_job_runs_when_the_outage_ends(fake: FakeEtcd) -> None:
         runs.append(lease)
 
     async with create_client() as locks:
-        job = asyncio.create_task(locks.run("job", work, every=20))
+        job = asyncio.create_task(locks.run_job("job", work, every=20))
         await asyncio.sleep(18)
         await fake.outage(14)
         await asyncio.sleep(2)

@@ -1,4 +1,4 @@
-"""`partition()` and the `aiodlock.testing` helpers on PostgreSQL."""
+"""`partitioner()` and the `aiodlock.testing` helpers on PostgreSQL."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ async def test_partition_rebalances_when_a_member_joins_and_leaves(pg: PostgresH
         await asyncio.Future()
 
     (locks, other_locks), names = await new_client_pair(pg), set("abcdef")
-    async with locks.partition("bots", names, serve) as first:
+    async with locks.partitioner("bots", names, serve) as first:
         await wait_until(lambda: set(first.owned) == names)
-        async with other_locks.partition("bots", names, serve) as second:
+        async with other_locks.partitioner("bots", names, serve) as second:
             await wait_until(lambda: len(first.owned) == len(second.owned) == 3)
             assert {*first.owned, *second.owned} == names
             assert len({await first.owner(name) for name in names}) == 2
@@ -30,7 +30,7 @@ async def test_partition_rebalances_when_a_member_joins_and_leaves(pg: PostgresH
     assert await pg.leftovers(ignore_tombstones=True) == []
 
 
-@pytest.mark.parametrize("kind", ["lock", "writer"])
+@pytest.mark.parametrize("kind", ["lock", "write_lock"])
 async def test_paused_holder_loses_the_lock_unless_it_is_guarded(
     pg: PostgresHarness, kind: str
 ) -> None:

@@ -260,11 +260,11 @@ class StoreResult(ScriptStep):
     """Stores the result of a `once()` run, which succeeds if `token` is the holder."""
 
     token: str
-    keep_ms: int = 10_000
+    result_ttl_ms: int = 10_000
 
     def call(self, harness: DifferentialHarness) -> ScriptCall:
         value = self.value_of(harness, self.token)
-        args = [value, f"7/of {self.token}".encode(), b"%d" % self.keep_ms, CHANNEL_PREFIX]
+        args = [value, f"7/of {self.token}".encode(), b"%d" % self.result_ttl_ms, CHANNEL_PREFIX]
         return "store_result", [self.key("lock"), self.key("queue"), self.key("result")], args
 
 

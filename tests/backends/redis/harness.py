@@ -343,7 +343,7 @@ async def sentinel_harness(
 
 @asynccontextmanager
 async def quorum_harness(servers: Sequence[LockServer]) -> AsyncIterator[RedisHarness]:
-    """Open a harness that uses `LockClient.quorum([Redis(...), ...])`."""
+    """Open a harness that uses `LockClient.redlock([Redis(...), ...])`."""
     async with AsyncExitStack() as stack:
         admins = [
             await stack.enter_async_context(retrying_admin_client(server)) for server in servers
@@ -359,7 +359,7 @@ async def quorum_harness(servers: Sequence[LockServer]) -> AsyncIterator[RedisHa
                 for host, port in addresses
             ]
             user_clients.extend(nodes)
-            return await stack.enter_async_context(LockClient.quorum(nodes, **options))
+            return await stack.enter_async_context(LockClient.redlock(nodes, **options))
 
         script_names = {"extend": "confirm"}
         label = f"a quorum of {len(servers)}"
@@ -380,7 +380,7 @@ async def memory_harness(nodes: int = 1) -> AsyncIterator[RedisHarness]:
             locks = (
                 LockClient.from_url(urls[0], **options)
                 if nodes == 1
-                else LockClient.quorum(urls, **options)
+                else LockClient.redlock(urls, **options)
             )
             return await stack.enter_async_context(locks)
 

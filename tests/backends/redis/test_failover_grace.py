@@ -89,7 +89,7 @@ async def test_ttl_is_limited_by_the_grace_period() -> None:
         with pytest.raises(ValueError, match=r"at most failover_grace \(5 s\)"):
             locks.lock("a", ttl=6)
         with pytest.raises(ValueError, match="at most failover_grace"):
-            locks.reader("a", ttl=6)
+            locks.read_lock("a", ttl=6)
         async with locks.lock("a", wait_timeout=0) as lease:  # memory:// has no grace period.
             assert lease.ttl == 5
             with pytest.raises(ValueError, match="at most failover_grace"):
@@ -105,8 +105,6 @@ async def test_ttl_is_limited_by_the_grace_period() -> None:
 def test_other_backends_reject_the_option() -> None:
     with pytest.raises(UnsupportedFeatureError, match="single Redis server or Sentinel"):
         LockClient.from_url("zookeeper://a", failover_grace=5)
-    with pytest.raises(UnsupportedFeatureError, match="single Redis server or Sentinel"):
-        sync.LockClient.quorum(["redis://a", "redis://b", "redis://c"], failover_grace=5)
 
 
 @REQUIRES_CLUSTER_SUPPORT
@@ -140,7 +138,7 @@ async def test_client_with_a_shorter_period_follows_the_longer_one_and_warns(
 
 
 @pytest.mark.parametrize("fault", ["restart", "promotion", "FLUSHALL"])
-@pytest.mark.parametrize("kind", ["lock", "writer"])
+@pytest.mark.parametrize("kind", ["lock", "write_lock"])
 async def test_nothing_is_granted_during_the_grace_period(
     holder: LockClient, server: Any, redis: Redis, fault: str, kind: str
 ) -> None:
@@ -160,11 +158,11 @@ async def test_grace_period_is_an_error_for_every_kind_of_acquisition(
     holder: LockClient, server: Any, wait_timeout: float
 ) -> None:
     server.replication_id += 1
-    for lock in (holder.lock("a"), holder.reader("b"), holder.semaphore("c", permits=2)):
+    for lock in (holder.lock("a"), holder.read_lock("b"), holder.semaphore("c", permits=2)):
         with pytest.raises(ServerUnreachableError, match="grace period"):
             await lock.try_acquire(wait_timeout=wait_timeout)
     with pytest.raises(ServerUnreachableError, match="grace period"):
-        async with holder.all("a", "d", wait_timeout=wait_timeout):
+        async with holder.multi_lock("a", "d", wait_timeout=wait_timeout):
             pass
 
 
@@ -216,7 +214,7 @@ async def test_reservation_is_not_confirmed_during_the_grace_period(
 
 
 @pytest.mark.parametrize("grace_s", [0.2, 1, 3])
-@pytest.mark.parametrize("kind", ["lock", "writer"])
+@pytest.mark.parametrize("kind", ["lock", "write_lock"])
 async def test_reservation_does_not_outlast_the_grace_period(
     server: Any, redis: Redis, proxy: ChaosProxy, make_client: MakeClient, kind: str, grace_s: float
 ) -> None:
@@ -252,8 +250,13 @@ async def test_reservation_does_not_outlast_the_grace_period(
 @pytest.mark.parametrize(
     ("kind", "action"),
     [
-        *(("lock", "release"), ("lock", "break"), ("writer", "release"), ("writer", "break")),
-        ("writer", "downgrade"),
+        *(
+            ("lock", "release"),
+            ("lock", "break"),
+            ("write_lock", "release"),
+            ("write_lock", "break"),
+        ),
+        ("write_lock", "downgrade"),
     ],
 )
 async def test_lock_is_not_handed_off_during_the_grace_period(
@@ -269,7 +272,7 @@ async def test_lock_is_not_handed_off_during_the_grace_period(
 ) -> None:
     """A hand-off would take its fencing token from a clock that may still be behind."""
     lease = await getattr(rival, kind)("a", auto_extend=False).acquire()
-    wanted = holder.lock("a") if kind == "lock" else holder.reader("a")
+    wanted = holder.lock("a") if kind == "lock" else holder.read_lock("a")
     waiter = asyncio.ensure_future(wanted.acquire())
     await asyncio.sleep(0.1)
     proxy.black_hole()
@@ -317,7 +320,7 @@ async def test_ticket_is_adopted_only_after_the_grace_period(
 async def test_once_stores_and_returns_its_result_during_the_grace_period(
     holder: LockClient, server: Any, redis: Redis
 ) -> None:
-    @holder.once("a", keep=60, wait_timeout=0)
+    @holder.once("a", result_ttl=60, wait_timeout=0)
     async def compute() -> int:
         await lose_lock(server, redis)
         return int(server.replication_id)
@@ -405,7 +408,7 @@ async def test_broken_lease_is_not_restored(
 async def test_shared_lease_is_lost_instead_of_restored(
     holder: LockClient, server: Any, redis: Redis
 ) -> None:
-    lease = await holder.writer("a").acquire()
+    lease = await holder.write_lock("a").acquire()
     await lose_lock(server, redis)
     with pytest.raises(LeaseLostError):
         await lease.extend()

@@ -27,7 +27,7 @@ from tests.support.virtual.redis import VirtualServer
 
 NEIGHBOR = find_name_in_same_slot("a")
 COUNTER = counter_key("a")
-KINDS = ["lock", "writer"]
+KINDS = ["lock", "write_lock"]
 
 
 async def take_token(lock: Lock) -> int:
@@ -55,7 +55,7 @@ def test_counter_key_is_stable() -> None:
 
 
 async def test_released_locks_in_one_slot_leave_one_key(locks: LockClient, redis: Redis) -> None:
-    tokens = [await take_token(lock) for lock in (locks.lock("a"), locks.reader(NEIGHBOR)) * 2]
+    tokens = [await take_token(lock) for lock in (locks.lock("a"), locks.read_lock(NEIGHBOR)) * 2]
     assert tokens == sorted(set(tokens))
     assert await get_ttls(redis) == {COUNTER: pytest.approx(86_400_000, abs=60_000)}
 
@@ -118,7 +118,7 @@ async def test_invalid_counter_is_reported_and_left_intact(
     locks: LockClient, redis: Redis, value: int | str
 ) -> None:
     await redis.set(COUNTER, value)
-    for lock in (locks.lock("a"), locks.reader(NEIGHBOR)):
+    for lock in (locks.lock("a"), locks.read_lock(NEIGHBOR)):
         with pytest.raises(WrongLockTypeError, match="delete that key") as raised:
             await lock.acquire()
         assert COUNTER in str(raised.value)
@@ -137,7 +137,7 @@ async def test_invalid_counter_fails_waiters_but_not_the_holder(
     await redis.delete(COUNTER)
     await redis.rpush(COUNTER, "other data")
     assert await lease.extend() > 0
-    if kind == "writer":
+    if kind == "write_lock":
         await lease.downgrade()
     assert await lease.release() is True
     assert not (await lock.inspect()).held
@@ -221,7 +221,7 @@ async def test_denied_name_does_not_affect_allowed_names(node_count: int) -> Non
             acl_user = create_acl_user(server, *ORDER_RULES, "~aiodlock:{*}:fence")
             urls.append((await stack.enter_async_context(acl_user)).url(server))
         locks = await stack.enter_async_context(
-            LockClient.from_url(urls[0]) if node_count == 1 else LockClient.quorum(urls)
+            LockClient.from_url(urls[0]) if node_count == 1 else LockClient.redlock(urls)
         )
         for _ in range(3):
             denied, token = await asyncio.gather(

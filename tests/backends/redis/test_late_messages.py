@@ -103,13 +103,13 @@ async def test_missing_message_is_detected_after_an_earlier_wake_up(harness: Scr
         await wait_until(lambda: harness.proxy.requests["PING"] == 1, timeout_s=0.01)
 
 
-@pytest.mark.parametrize("kind", ["lock", "reader", "writer"])
+@pytest.mark.parametrize("kind", ["lock", "read_lock", "write_lock"])
 async def test_hand_off_to_an_abandoned_waiter_is_released(
     locks: LockClient, make_client: MakeClient, proxy: ChaosProxy, kind: str
 ) -> None:
     """The waiter fails to leave the queue, so the server reserves the lock for it for 6 s."""
     await warm_up(client := make_client(proxy.url, request_timeout=0.2))
-    lock = locks.lock("n") if kind == "lock" else locks.writer("n")
+    lock = locks.lock("n") if kind == "lock" else locks.write_lock("n")
     async with lock:
         waiting = asyncio.create_task(getattr(client, kind)("n").acquire())
         await asyncio.sleep(0.1)

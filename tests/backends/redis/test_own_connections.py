@@ -80,7 +80,7 @@ async def test_quorum_lease_is_renewed_while_the_pools_are_exhausted(
             await stack.enter_async_context(Redis.from_url(proxy.url, max_connections=1))
             for proxy in proxies
         ]
-        async with exhaust(*clients), LockClient.quorum(clients) as locks:
+        async with exhaust(*clients), LockClient.redlock(clients) as locks:
             lease = await locks.lock("a", ttl=3).acquire()
             for proxy in proxies:
                 proxy.kill_connections()

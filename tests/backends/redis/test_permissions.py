@@ -81,8 +81,8 @@ async def exercise_lock(
 async def exercise_shared_locks(locks: LockClient, other_locks: LockClient) -> None:
     """Use every operation of read locks, write locks and semaphores."""
     for holder, waiter in ((locks, other_locks), (other_locks, locks)):
-        lease = await holder.writer("b").acquire()
-        waiting = await start_waiter(waiter.reader("b"))
+        lease = await holder.write_lock("b").acquire()
+        waiting = await start_waiter(waiter.read_lock("b"))
         assert await lease.extend() > 0
         await lease.downgrade()
         assert await (await waiting).release() is True

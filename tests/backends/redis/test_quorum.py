@@ -84,7 +84,7 @@ USER_CLIENT: Any = Redis(host="a", password="secret")
 def test_duplicate_node_is_rejected(one: Any, other: Any) -> None:
     """Different spellings of an address are detected, and the error omits the password."""
     with pytest.raises(ValueError, match=r"servers, but .* is listed twice") as refused:
-        LockClient.quorum([one, "redis://b:2", other])
+        LockClient.redlock([one, "redis://b:2", other])
     assert "secret" not in str(refused.value)
 
 
@@ -109,7 +109,7 @@ def test_duplicate_node_is_rejected(one: Any, other: Any) -> None:
 )
 def test_invalid_node_list_is_rejected(nodes: Any, error: type[Exception], message: str) -> None:
     with pytest.raises(error, match=message) as refused:
-        LockClient.quorum(nodes)
+        LockClient.redlock(nodes)
     assert "secret" not in str(refused.value)
 
 
@@ -117,13 +117,13 @@ def test_even_number_of_nodes_warns() -> None:
     """The warning points to the caller. An odd number of nodes causes no warning."""
     message = "the same number of failures with 4 servers as with 3"
     with pytest.warns(UserWarning, match=message) as seen:
-        LockClient.quorum(ADDRESSES[:4])
+        LockClient.redlock(ADDRESSES[:4])
     assert [warning.filename for warning in seen] == [__file__]
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         # Each unnamed `memory://` URL is a separate server.
         for nodes in (ADDRESSES[:3], ADDRESSES, ["memory://"] * 3):
-            assert repr(LockClient.quorum(nodes)).startswith("<LockClient new")
+            assert repr(LockClient.redlock(nodes)).startswith("<LockClient new")
 
 
 @pytest.mark.parametrize(
@@ -137,7 +137,7 @@ def test_even_number_of_nodes_warns() -> None:
 def test_invalid_options_are_rejected(error: type[Exception], options: dict[str, Any]) -> None:
     (name,) = options
     with pytest.raises(error, match=name):
-        LockClient.quorum(ADDRESSES, **options)
+        LockClient.redlock(ADDRESSES, **options)
 
 
 @pytest.mark.parametrize("count", [3, 5])
@@ -573,7 +573,7 @@ async def test_nodes_with_different_protocols_and_encodings_form_a_quorum(
             await stack.enter_async_context(Redis.from_url(url, **each))
             for url, each in zip(nodes.urls, options, strict=False)
         ]
-        locks = await stack.enter_async_context(LockClient.quorum([*theirs, nodes.urls[4]]))
+        locks = await stack.enter_async_context(LockClient.redlock([*theirs, nodes.urls[4]]))
         lock = locks.lock("ключ é")
         async with lock.acquire(wait_timeout=5) as lease:
             assert await lease.extend(60) > 50
@@ -664,7 +664,7 @@ async def test_retried_release_is_not_reported_as_a_lost_lease(nodes: QuorumNode
 def test_closed_client_can_be_reopened(servers: list[LockServer]) -> None:
     """This works on the same event loop and on a new one."""
     quorum_servers.reset_servers(servers)
-    locks = LockClient.quorum([server.url for server in servers])
+    locks = LockClient.redlock([server.url for server in servers])
 
     async def use() -> None:
         for _ in range(2):

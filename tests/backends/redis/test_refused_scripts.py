@@ -54,7 +54,7 @@ async def test_script_that_does_not_compile_is_not_retried(
         pass
     proxy.rewrite_request = lambda request: replace_script(request, "not Lua")
     with pytest.raises(PermissionDeniedError, match="Error compiling script"):
-        await locks.reader("b").acquire(wait_timeout=30)
+        await locks.read_lock("b").acquire(wait_timeout=30)
 
 
 @pytest.mark.virtual

@@ -75,7 +75,7 @@ async def acquire(
     if request.param == "fence":
         return RedisFence(redis).claim_once
     if request.param == "quorum":  # The third node is down, so the first one's vote is needed.
-        locks = LockClient.quorum([redis, VirtualServer(deployment.loop).url, f"redis://{HOST}:1"])
+        locks = LockClient.redlock([redis, VirtualServer(deployment.loop).url, f"redis://{HOST}:1"])
     else:
         locks = LockClient(redis)
     await deployment.stack.enter_async_context(locks)

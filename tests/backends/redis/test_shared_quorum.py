@@ -37,7 +37,7 @@ GRANTS_KEY = f"{KEY}:grants"
 async def locks(nodes: QuorumNodes) -> AsyncIterator[LockClient]:
     """Open a client that is connected to all five nodes through their proxies."""
     async with nodes.open_client() as client:
-        async with client.writer("warm").acquire(wait_timeout=10) as lease:
+        async with client.write_lock("warm").acquire(wait_timeout=10) as lease:
             await lease.extend()
         await wait_until(
             lambda: all(not node._pending for node in get_quorum_backend(client)._nodes)
@@ -56,7 +56,7 @@ async def grant_writer_on(nodes: QuorumNodes, locks: LockClient, majority: tuple
     """Acquire the write lock on exactly the nodes in `majority`; return the fencing token."""
     others = [node for node in ALL_NODES if node not in majority]
     await nodes.set_value(KEY, "another", *others)
-    async with locks.writer("n").acquire(wait_timeout=10) as lease:
+    async with locks.write_lock("n").acquire(wait_timeout=10) as lease:
         token = lease.fencing_token
     await wait_until(functools.partial(is_absent, nodes, *majority))
     await nodes.delete(KEY, *others)
@@ -79,7 +79,7 @@ async def test_writer_fencing_token_reaches_every_node(
 ) -> None:
     """Each node stores the quorum's fencing token instead of its own."""
     await skew_fencing_counters(nodes)
-    async with locks.writer("n").acquire(wait_timeout=5) as lease:
+    async with locks.write_lock("n").acquire(wait_timeout=5) as lease:
 
         async def all_have_token() -> bool:
             found = [await admin.zscore(GRANTS_KEY, lease.owner_token) for admin in nodes.admins]
@@ -94,7 +94,7 @@ async def test_downgraded_writer_is_healed_as_a_reader(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
     """After two nodes are healed, a majority that includes both of them admits a reader."""
-    async with locks.writer("n").acquire(wait_timeout=5) as lease:
+    async with locks.write_lock("n").acquire(wait_timeout=5) as lease:
         await wait_until(lambda: is_writer_on_all_nodes(nodes, reads=False))
         await lease.downgrade()
         await wait_until(lambda: is_writer_on_all_nodes(nodes, reads=True))
@@ -109,7 +109,7 @@ async def test_downgraded_writer_is_healed_as_a_reader(
         for node in (3, 4):
             await nodes.admins[node].delete(KEY)
             await nodes.set_value(KEY, "another", node)
-        async with locks.reader("n").acquire(wait_timeout=5) as reader:
+        async with locks.read_lock("n").acquire(wait_timeout=5) as reader:
             assert reader.fencing_token > lease.fencing_token
             assert await lease.extend() > 20
         await nodes.delete(KEY, 3, 4)
@@ -123,7 +123,7 @@ async def test_downgrade_without_a_majority_raises_and_can_be_repeated(
     """The lease stays held, and no reader is admitted until the downgrade succeeds."""
     async with (
         nodes.open_client(nodes=nodes.urls, request_timeout=1.0) as others,
-        locks.writer("n").acquire(wait_timeout=5) as lease,
+        locks.write_lock("n").acquire(wait_timeout=5) as lease,
     ):
         await wait_until(lambda: is_writer_on_all_nodes(nodes, reads=False))
         for proxy in nodes.proxies[:3]:
@@ -131,12 +131,12 @@ async def test_downgrade_without_a_majority_raises_and_can_be_repeated(
         with pytest.raises(QuorumError, match="downgrade"):
             await lease.downgrade()
         assert lease.is_held
-        assert await others.reader("n").try_acquire() is None
+        assert await others.read_lock("n").try_acquire() is None
         for proxy in nodes.proxies[:3]:
             proxy.heal()
         await lease.extend()
         await lease.downgrade()
-        async with others.reader("n").acquire(wait_timeout=5):
+        async with others.read_lock("n").acquire(wait_timeout=5):
             assert lease.is_held
     await nodes.wait_until_clean()
 
@@ -147,7 +147,7 @@ R, W, S = f"{CLIENT_1}:1r", f"{CLIENT_2}:1w", f"{CLIENT_3}:1r"
 
 
 def make_holder_record(
-    token: str, left: float, fencing_token: int, access: Access | None = "reading"
+    token: str, left: float, fencing_token: int, access: Access | None = "read"
 ) -> HolderRecord:
     """Return one node's record of a holder."""
     return HolderRecord(f"{token}/{fencing_token}", left, fencing_token, access)
@@ -205,11 +205,11 @@ def test_holder_fencing_token_is_the_one_a_majority_stores() -> None:
 
 def test_writer_is_shown_as_reading_if_any_node_has_the_downgrade() -> None:
     """The writer has requested the downgrade and is still updating the other nodes."""
-    writing = [make_holder_record(W, 9, 5, "writing")]
+    writing = [make_holder_record(W, 9, 5, "write")]
     assert [
         holder.access for holder in get_majority_holders([make_holder_record(W, 9, 5)], writing, [])
-    ] == ["reading"]
-    assert [holder.access for holder in get_majority_holders(writing, writing, [])] == ["writing"]
+    ] == ["read"]
+    assert [holder.access for holder in get_majority_holders(writing, writing, [])] == ["write"]
 
 
 def test_result_is_undecided_if_a_missing_vote_could_make_a_majority() -> None:

@@ -26,14 +26,14 @@ def test_invalid_path_is_rejected(path: str) -> None:
 @pytest.mark.parametrize(
     "make",
     [
-        lambda locks: locks.reader("a"),
-        lambda locks: locks.writer("a"),
+        lambda locks: locks.read_lock("a"),
+        lambda locks: locks.write_lock("a"),
         lambda locks: locks.semaphore("a", permits=2),
-        lambda locks: locks.partition("a"),
-        lambda locks: locks.once("a", keep=1),
+        lambda locks: locks.partitioner("a"),
+        lambda locks: locks.once("a", result_ttl=1),
         lambda locks: locks.adopt("a"),
         lambda locks: locks.lock("a", min_hold=1),
-        lambda locks: locks.run("a", fail_if_called, every=1),
+        lambda locks: locks.run_job("a", fail_if_called, every=1),
     ],
 )
 def test_unsupported_features_raise_a_helpful_error(make: Callable[[LockClient], object]) -> None:

@@ -194,7 +194,7 @@ async def test_session_expiry_loses_all_its_leases(harness: ZooKeeperHarness) ->
     waiter = asyncio.create_task(acquire_and_release(locks))
     await wait_until(lambda: has_waiters(other_locks, 1))
     network.black_hole()
-    async with other_locks.all("a", "b", wait_timeout=30):
+    async with other_locks.multi_lock("a", "b", wait_timeout=30):
         assert [lease.state for lease in leases] == ["lost", "lost"]
         network.proxy.heal(deliver=False)
         await wait_until(lambda: has_waiters(other_locks, 1))
@@ -212,9 +212,9 @@ async def test_failed_job_backs_off_on_every_instance(harness: ZooKeeperHarness)
 
     retry = Backoff(initial=0.4, maximum=0.4)
     await asyncio.gather(
-        *(locks.run("a", work, retry=retry) for locks in await new_client_pair(harness))
+        *(locks.run_job("a", work, retry=retry) for locks in await new_client_pair(harness))
     )
-    least_s = min(retry.pause(0, 0), retry.pause(0, 1))
+    least_s = retry.initial * (1 - retry.jitter)
     assert min(b - a for a, b in itertools.pairwise(starts[:4])) >= least_s > 0
     assert await harness.leftovers() == []
 

@@ -74,7 +74,7 @@ def create_lock(locks: LockClient, config: WorkerConfig) -> Lock:
     if config.lock == "semaphore":
         return locks.semaphore(NAME, permits=permits_for_worker(config.number), ttl=config.ttl)
     if config.lock == "readers, writer":
-        return (locks.reader if config.number else locks.writer)(NAME, ttl=config.ttl)
+        return (locks.read_lock if config.number else locks.write_lock)(NAME, ttl=config.ttl)
     return locks.lock(NAME, ttl=config.ttl)
 
 
@@ -82,7 +82,7 @@ def create_lock(locks: LockClient, config: WorkerConfig) -> Lock:
 async def open_aiodlock(config: WorkerConfig) -> AsyncIterator[Section]:
     """Use aiodlock. Several space-separated URLs form a quorum."""
     urls: Any = config.url.split()
-    create_client = LockClient.quorum if len(urls) > 1 else LockClient.from_url
+    create_client = LockClient.redlock if len(urls) > 1 else LockClient.from_url
     async with create_client(
         urls if len(urls) > 1 else urls[0], label=f"worker-{config.number}"
     ) as locks:
@@ -106,7 +106,7 @@ async def open_multi_lock(config: WorkerConfig) -> AsyncIterator[Section]:
         @contextlib.asynccontextmanager
         async def section() -> AsyncIterator[SectionGrant]:
             names = random.sample([NAME, "a", "z"], 3)
-            async with locks.all(*names, ttl=config.ttl) as leases:
+            async with locks.multi_lock(*names, ttl=config.ttl) as leases:
                 lease = leases[NAME]
                 leases.check()
                 deadline_ns = time.monotonic_ns() + int(lease.remaining * 1e9)

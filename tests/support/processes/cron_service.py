@@ -61,7 +61,7 @@ async def _serve(url: str) -> None:
     reporter = Reporter()
     logging.getLogger("aiodlock").addHandler(reporter)
     async with LockClient.from_url(url, ttl=2, observer=reporter) as locks:
-        job = asyncio.create_task(locks.run("job", work, cron="* * * * * *"))
+        job = asyncio.create_task(locks.run_job("job", work, cron="* * * * * *"))
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, job.cancel)
         report("ready")
         await asyncio.wait([job])

@@ -83,7 +83,7 @@ async def main(client_type: str, *ports: str) -> None:
     other_urls = [f"redis://{HOST}:{port}" for port in ports[1:]]
     await fork_while_holding(
         redis,
-        LockClient.quorum([redis, *other_urls]) if client_type == "quorum" else LockClient(redis),
+        LockClient.redlock([redis, *other_urls]) if client_type == "quorum" else LockClient(redis),
     )
 
 

@@ -44,12 +44,12 @@ async def work(_: object) -> None:
 async def _serve(url: str) -> None:
     async with LockClient.from_url(url, ttl=TTL_S, request_timeout=0.5) as locks:
         retry = Backoff(initial=0.2, maximum=1)
-        job = asyncio.create_task(locks.run("job", work, every=EVERY_S, retry=retry))
+        job = asyncio.create_task(locks.run_job("job", work, every=EVERY_S, retry=retry))
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, job.cancel)
         print("ready", flush=True)
         await asyncio.wait([job])
         if not job.cancelled():
-            print("run() ended", time.monotonic(), flush=True)
+            print("run_job() ended", time.monotonic(), flush=True)
 
 
 # Code that runs in the test process.
@@ -71,13 +71,13 @@ class JobInstance(WorkerProcess):
     def __init__(self) -> None:
         self.runs: list[JobRun] = []
         self.exited_early = False
-        """Whether `LockClient.run` ended without being cancelled."""
+        """Whether `LockClient.run_job` ended without being cancelled."""
 
     def on_line(self, line: str) -> None:
         event, at_s = line.rsplit(maxsplit=1)
         if event == "began":
             self.runs.append(JobRun(float(at_s)))
-        elif event == "run() ended":
+        elif event == "run_job() ended":
             self.exited_early = True
         else:
             self.runs[-1].ended_s, self.runs[-1].outcome = float(at_s), event

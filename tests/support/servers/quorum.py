@@ -65,7 +65,7 @@ class QuorumNodes:
     async def open_client(self, **options: Any) -> AsyncIterator[LockClient]:
         """Open a quorum client that connects through the proxies, unless `nodes` is given."""
         nodes = options.pop("nodes", [proxy.url for proxy in self.proxies])
-        async with LockClient.quorum(nodes, **options) as locks:
+        async with LockClient.redlock(nodes, **options) as locks:
             yield locks
 
     async def get_values(self, key: str = KEY) -> list[str | None]:

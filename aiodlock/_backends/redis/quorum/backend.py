@@ -178,7 +178,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         self._is_first_acquire = False
         if self._duplicate_node_message:
             raise RuntimeError(
-                f"{self._duplicate_node_message}; list each server only once in LockClient.quorum()"
+                f"{self._duplicate_node_message}; list each server once in LockClient.redlock()"
             )
         if outcome == "no" and (refusal := _find_holder(first_round)):
             return refusal
@@ -645,7 +645,7 @@ def _find_holder(round_: VotingRound[Granted | Refused]) -> Refused | None:
     owners = [_parse_owner_token(refusal.value) or "" for refusal in refusals]
     for refusal, owner in zip(refusals, owners, strict=True):
         has_majority = owners.count(owner) >= round_.tally.majority
-        if has_majority or tokens.parse_access_mode(owner) == "reading":
+        if has_majority or tokens.parse_access_mode(owner) == "read":
             return refusal
     return None
 

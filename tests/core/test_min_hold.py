@@ -361,7 +361,7 @@ async def test_tombstone_rejects_late_duplicates(driver: ScriptDriver) -> None:
 async def test_cooldown_works_on_a_quorum(servers: list[LockServer], *, fencing: bool) -> None:
     """One of the three servers is paused during the release."""
     urls = [server.url for server in servers[:3]]
-    async with LockClient.quorum(urls, fencing=fencing) as locks:
+    async with LockClient.redlock(urls, fencing=fencing) as locks:
         lock = locks.lock("n", min_hold=600)
         async with lock:
             servers[0].pause()
