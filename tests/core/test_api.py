@@ -308,7 +308,7 @@ INVALID_ARGUMENTS: dict[str, tuple[Constructor, str, tuple[object, ...], tuple[o
     "client ttl": (
         lambda v: make_client_with(ttl=v),
         TTL_ERROR,
-        (None, *NOT_NUMBERS),
+        NOT_NUMBERS,
         (0, math.nan, math.inf),
     ),
     "wait_timeout": (

@@ -178,7 +178,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         self._is_first_acquire = False
         if self._duplicate_node_message:
             raise RuntimeError(
-                f"{self._duplicate_node_message}; list each server once in LockClient.redlock()"
+                f"{self._duplicate_node_message}; "
+                "list each server only once in LockClient.redlock()"
             )
         if outcome == "no" and (refusal := _find_holder(first_round)):
             return refusal
