@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import redis as redis_py
+import trustme
 from redis.asyncio import BlockingConnectionPool, ConnectionPool, Redis, RedisCluster, SSLConnection
 from redis.asyncio.sentinel import Sentinel, SentinelManagedConnection
 from redis.exceptions import MaxConnectionsError
@@ -241,6 +242,56 @@ async def test_reconnecting_reuses_the_tls_context(
             for _ in range(3):
                 await list_names(locks)  # Each call opens a connection.
     assert len(contexts) == 1
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("interrupted", ["login", "Sentinel query"])
+async def test_closing_does_not_wait_for_a_silent_tls_server(interrupted: str) -> None:
+    """The socket of a graceful TLS shutdown would leak if the event loop stopped meanwhile."""
+    sockets, writers, is_silent = [], [], asyncio.Event()
+
+    class RecordingConnection(SSLConnection):
+        async def _connect(self) -> None:
+            await super()._connect()  # type: ignore[no-untyped-call]
+            assert self._writer is not None
+            sockets.append(self._writer.get_extra_info("socket"))
+
+    async def go_silent(reader: asyncio.StreamReader, writer: Any) -> None:
+        writers.append(writer)
+        while (request := await reader.read(1000)) and interrupted != "login":
+            if b"SENTINEL" in request:
+                break
+            writer.write(b"+OK\r\n" * request.count(b"*"))
+        writer.transport.pause_reading()
+        is_silent.set()
+
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    trustme.CA().issue_cert(HOST).configure_cert(context)
+    async with await asyncio.start_server(go_silent, HOST, 0, ssl=context) as silent:
+        pool = ConnectionPool(
+            connection_class=RecordingConnection,
+            host=HOST,
+            port=silent.sockets[0].getsockname()[1],
+            protocol=2,
+            ssl_cert_reqs="none",
+            ssl_check_hostname=False,
+        )
+        redis = Redis(connection_pool=pool)
+        if interrupted != "login":
+            manager = Sentinel([])
+            manager.sentinels.append(redis)
+            redis = manager.master_for(SERVICE)
+        try:
+            async with LockClient(redis, request_timeout=HANG_TIMEOUT_S) as locks:
+                attempt = asyncio.create_task(locks.lock("report").inspect())
+                await is_silent.wait()
+                attempt.cancel()
+                await asyncio.wait([attempt])
+            await asyncio.sleep(0)  # asyncio closes an aborted socket in the next iteration.
+            assert sockets[0].fileno() == -1
+        finally:
+            for writer in writers:
+                writer.transport.abort()
 
 
 @pytest.mark.deep

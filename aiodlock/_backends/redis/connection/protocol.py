@@ -142,7 +142,27 @@ class Connector:
             options["host"], options["port"] = address
         connection: Connection = _get_connection_class(self._template)(**options)
         self._share_tls_context(connection)
+        if isinstance(connection, SSLConnection):
+            _abort_on_disconnect(connection)
         return connection
+
+
+def _abort_on_disconnect(connection: Any) -> None:
+    """Make a TLS connection abort its transport, instead of shutting it down gracefully.
+
+    A graceful shutdown waits for the server to respond, and leaks the socket if the event loop
+    stops in the meantime. `disconnect` is wrapped because redis-py also calls it by itself, for
+    example when a login is cancelled.
+    """
+    disconnect = connection.disconnect
+
+    async def abort_and_disconnect(*args: Any, **options: Any) -> None:
+        transport = getattr(getattr(connection, "_writer", None), "transport", None)
+        if transport and not transport.is_closing() and get_running_loop_or_none() is not None:
+            transport.abort()
+        await disconnect(*args, **options)
+
+    connection.disconnect = abort_and_disconnect
 
 
 def _get_connection_class(template: Any) -> Any:
@@ -183,11 +203,6 @@ class RedisConnection:
         """Close the socket, which makes any pending read fail. An error is logged, not raised."""
         if get_running_loop_or_none() is None:
             return  # The task is being garbage-collected after its event loop has closed.
-        # Abort a TLS connection instead of shutting it down gracefully. A graceful shutdown waits
-        # for the server to respond, and leaks the socket if the event loop stops in the meantime.
-        transport = getattr(getattr(self.driver, "_writer", None), "transport", None)
-        if transport and isinstance(self.driver, SSLConnection) and not transport.is_closing():
-            transport.abort()
         try:
             await self.driver.disconnect(nowait=True)
         except Exception as error:  # A user's connection class can raise any exception.
