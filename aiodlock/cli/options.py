@@ -9,7 +9,7 @@ import os
 import re
 import sys
 import warnings
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aiodlock import (
     LockClient,
@@ -162,10 +162,10 @@ def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379
     return urls
 
 
-def create_client_from_args(args: argparse.Namespace, **options: Any) -> LockClient:
+def create_client_from_args(
+    args: argparse.Namespace, *, failover_grace: float | None
+) -> LockClient:
     """Return a client for a single server, or a Redlock client if there are several URLs.
-
-    `options` are passed to `LockClient`.
 
     Raises:
         CommandError: A URL or an option is invalid.
@@ -176,13 +176,17 @@ def create_client_from_args(args: argparse.Namespace, **options: Any) -> LockCli
             "cannot use 2 URLs: pass 1 URL for a single server, or 3 or more for a quorum",
             ExitCode.USAGE,
         )
+    if len(urls) > 1 and failover_grace is not None:
+        raise CommandError("--failover-grace is not supported with Redlock", ExitCode.USAGE)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         try:
             if len(urls) == 1:
-                client = LockClient.from_url(urls[0], prefix=args.prefix, **options)
+                client = LockClient.from_url(
+                    urls[0], prefix=args.prefix, failover_grace=failover_grace
+                )
             else:
-                client = LockClient.redlock(urls, prefix=args.prefix, **options)
+                client = LockClient.redlock(urls, prefix=args.prefix)
         except (TypeError, ValueError) as error:
             raise CommandError(str(error), ExitCode.USAGE) from None
     for warning in caught:

@@ -33,7 +33,7 @@ async def test_ls_shows_number_of_holders(cli: CliRunner, locks: LockClient) -> 
 async def test_show_reports_access_mode_of_holders_and_waiters(
     cli: CliRunner, locks: LockClient, make_client: MakeClient
 ) -> None:
-    """A downgraded writer is shown as reading."""
+    """A downgraded writer is shown as a reader."""
     async with locks.write_lock("doc") as lease, queued_waiter(make_client().write_lock("doc")):
         await lease.downgrade()
         async with queued_waiter(make_client().read_lock("doc")):

@@ -698,6 +698,9 @@ async def test_commands_report_the_grace_period_and_record_a_break(
     assert "failover_grace=600" in report
     assert "no locks are granted for another" in report
     assert (await cli("run", "--failover-grace", "5", "--ttl", "6", "a", "--", "true")).code == 64
+    nodes = [f"--url=redis://localhost:{port}" for port in (1, 2, 3)]
+    rejected = await cli("run", *nodes, "--failover-grace", "5", "a", "--", "true")
+    assert (rejected.code, "not supported with Redlock" in rejected.err) == (64, True)
 
 
 @pytest.mark.deep
