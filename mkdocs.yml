@@ -12,6 +12,7 @@ theme:
     - content.code.copy
     - navigation.footer
     - navigation.sections
+    - navigation.tabs
     - navigation.top
     - search.highlight
     - toc.follow
@@ -54,7 +55,7 @@ markdown_extensions:
   - pymdownx.tabbed:
       alternate_style: true
   - pymdownx.snippets:
-      base_path: [aiodlock/_backends/redis/lua, docs/examples, build/cli, .]
+      base_path: [docs/examples, build/cli, .]
       check_paths: true
 
 plugins:
@@ -81,27 +82,47 @@ plugins:
             line_length: 80
 
 nav:
-  - Home: index.md
   - Getting started:
+      - Home: index.md
       - Installation: getting-started/installation.md
       - Tutorial: getting-started/tutorial.md
       - Examples: examples/index.md
-      - Migration from redis-py: getting-started/redis-py-migration.md
-      - Migration from Redisson: getting-started/redisson-migration.md
+      # Shortcuts to pages of the Guides tab, so that they are one click from the home page.
+      - Frameworks:
+          - FastAPI: integrations/fastapi/
+          - Django: integrations/django/
+          - Celery: integrations/celery/
+      - Other libraries:
+          - Library comparison: concepts/comparison.md
+          - Benchmarks: benchmarks.md
+          - Migration from redis-py: getting-started/redis-py-migration.md
+          - Migration from Redisson: getting-started/redisson-migration.md
       - Migration from other libraries: getting-started/other-libraries.md
-  - Primitives:
-      - Lock: primitives/lock.md
-      - Lease renewal: primitives/lease-renewal.md
-      - Fencing tokens: primitives/fencing-tokens.md
-      - Reentrant lock: primitives/reentrant-lock.md
-      - Multi-lock: primitives/multi-lock.md
-      - Read-write lock: primitives/read-write-lock.md
-      - Semaphore: primitives/semaphore.md
-      - Leader election: primitives/leader-election.md
-      - Scheduled and singleton jobs: primitives/jobs.md
-      - Partitioner: primitives/partitioner.md
-      - Singleflight and idempotency: primitives/once.md
-      - Lease hand-over: primitives/hand-over.md
+  - Guides:
+      - Integrations:
+          - FastAPI: integrations/fastapi.md
+          - Django: integrations/django.md
+          - Celery: integrations/celery.md
+          - Task queues: integrations/task-queues.md
+          - Blocking client: integrations/blocking-client.md
+          - Database migrations: integrations/database-migrations.md
+          - Testing with pytest: integrations/testing.md
+      - Primitives:
+          - Lock: primitives/lock.md
+          - Lease renewal: primitives/lease-renewal.md
+          - Fencing tokens: primitives/fencing-tokens.md
+          - Read-write lock: primitives/read-write-lock.md
+          - Semaphore: primitives/semaphore.md
+          - Leader election: primitives/leader-election.md
+          - Scheduled and singleton jobs: primitives/jobs.md
+          - Partitioner: primitives/partitioner.md
+          - Singleflight and idempotency: primitives/once.md
+          - Lease hand-over: primitives/hand-over.md
+      - Concepts:
+          - Pitfalls and alternatives: concepts/pitfalls.md
+          - Lock lifecycle and fairness: concepts/lock-lifecycle.md
+          - Safety guarantees: concepts/safety.md
+          - Failover grace period: concepts/failover-grace.md
   - Backends:
       - Overview: backends/index.md
       - Redis and Valkey: backends/redis.md
@@ -109,54 +130,31 @@ nav:
       - PostgreSQL: backends/postgresql.md
       - etcd: backends/etcd.md
       - ZooKeeper: backends/zookeeper.md
-  - Integrations:
-      - FastAPI: integrations/fastapi.md
-      - Blocking client: integrations/blocking-client.md
-      - Django: integrations/django.md
-      - Celery: integrations/celery.md
-      - Task queues: integrations/task-queues.md
-      - Database migrations: integrations/database-migrations.md
-      - Testing with pytest: integrations/testing.md
   - Operations:
+      - Deployment: operations/connections.md
       - Logs, metrics and traces: operations/observability.md
-      - Prometheus: operations/prometheus.md
-      - Lock administration: operations/administration.md
+      - Administration and diagnostics: operations/administration.md
       - Shell commands: operations/shell-commands.md
-      - Server diagnostics: operations/diagnostics.md
-      - Connections and credentials: operations/connections.md
-      - Containers: operations/containers.md
       - Scaling and limits: operations/scaling.md
       - Troubleshooting: operations/troubleshooting.md
-  - Concepts:
-      - Pitfalls and alternatives: concepts/pitfalls.md
-      - Lock lifecycle: concepts/lock-lifecycle.md
-      - Safety guarantees: concepts/safety.md
-      - Failover grace period: concepts/failover-grace.md
-      - Fairness: concepts/fairness.md
-      - Redlock algorithm: concepts/redlock-algorithm.md
-      - Library comparison: concepts/comparison.md
-      - Benchmarks: benchmarks.md
-      - Verification: concepts/verification.md
-      - Architecture: concepts/architecture.md
-      - Design decisions: concepts/design-decisions.md
   - Reference:
+      - Options: reference/options.md
+      - URLs: reference/urls.md
+      - Errors: reference/errors.md
+      - Command line: reference/cli.md
+      - Redis keys and permissions: reference/keys.md
+      - Glossary: reference/glossary.md
+      - Changelog: changelog.md
       - API:
-          - Overview: reference/api/index.md
           - LockClient: reference/api/client.md
           - Locks and leases: reference/api/locks.md
           - Recipes: reference/api/recipes.md
-          - Exceptions: reference/api/exceptions.md
           - Observers and events: reference/api/events.md
           - aiodlock.fastapi: reference/api/fastapi.md
           - aiodlock.fencing: reference/api/fencing.md
           - aiodlock.sync: reference/api/sync.md
           - aiodlock.testing: reference/api/testing.md
-      - URLs: reference/urls.md
-      - Options: reference/options.md
-      - Errors: reference/errors.md
-      - Command line: reference/cli.md
-      - Doctor findings: reference/doctor.md
-      - Redis keys and permissions: reference/keys.md
-      - Lua scripts: reference/scripts.md
-      - Glossary: reference/glossary.md
-  - Changelog: changelog.md
+  - Development:
+      - Architecture: concepts/architecture.md
+      - Verification: concepts/verification.md
+      - Design decisions: concepts/design-decisions.md

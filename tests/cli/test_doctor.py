@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -37,7 +36,6 @@ from tests.support.internals import (
 )
 
 PLAN = DiagnosticsConfig()
-PAGE = Path(__file__).parents[2] / "docs/reference/doctor.md"
 
 HEALTHY_INFO = """
 aof_enabled:1
@@ -354,32 +352,12 @@ def test_quorum_node_skips_inapplicable_checks() -> None:
 # Finding kinds and their documentation
 
 
-def test_every_finding_kind_is_tested_and_documented() -> None:
-    """A new kind needs a test case and a section, and a removed kind must lose its section."""
+def test_every_finding_kind_is_tested() -> None:
+    """A new kind needs a test case."""
     bad = {id_ for id_, kind in FINDING_KINDS.items() if kind.severity is not Severity.OK}
     # These kinds are covered by the tests of each backend.
     backend_kinds = {id_ for id_ in bad if id_.startswith(("postgres-", "etcd-", "zookeeper-"))}
     assert bad == {*CASES, *QUORUM_CASES, "restart-delay", "refused", *backend_kinds}
-    general = {"severities", "exit-codes", "json-output", "effect-on-the-server"}
-    assert set(_parse_page_sections()) - general == FINDING_KINDS.keys()
-
-
-def _parse_page_sections() -> dict[str, str]:
-    """Return the sections of the reference page, keyed by heading anchor."""
-    parts = re.split(r"^##+ (.+)$", PAGE.read_text(), flags=re.MULTILINE)
-    anchors = [re.sub(r"[^a-z0-9]+", "-", part.lower()).strip("-") for part in parts[1::2]]
-    return dict(zip(anchors, parts[2::2], strict=True))
-
-
-@pytest.mark.parametrize("id_", FINDING_KINDS)
-def test_page_explains_every_kind_under_its_anchor(id_: str) -> None:
-    """The page must repeat the command's explanation and remedy word for word."""
-    kind = FINDING_KINDS[id_]
-    section = " ".join(_parse_page_sections()[id_].split())
-    assert kind.why in section
-    assert kind.remedy in section
-    if kind.severity is not Severity.OK:
-        assert f"**{kind.severity}**" in section
 
 
 # Parsing

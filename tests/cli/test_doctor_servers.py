@@ -560,8 +560,8 @@ async def test_dependent_quorum_nodes_are_reported(servers: list[LockServer]) ->
 
 
 def read_documented_output() -> list[str]:
-    """Return the sample `doctor` outputs from the diagnostics page."""
-    page = (ROOT / "docs/operations/diagnostics.md").read_text()
+    """Return the sample `doctor` outputs from the administration page."""
+    page = (ROOT / "docs/operations/administration.md").read_text()
     blocks = re.findall(r"^```text\n(.*?)\n```$", page, re.DOTALL | re.MULTILINE)
     return [block for block in blocks if block.startswith("redis://")]
 
@@ -573,11 +573,11 @@ def normalize_output(text: str) -> list[str]:
 
 
 async def test_documented_output_matches_command() -> None:
-    """The page shows a cache, then a well-configured server."""
-    cache, better = read_documented_output()
+    """The page shows the report for a cache. A well-configured server gets only a note."""
+    (cache,) = read_documented_output()
     async with lock_server("--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru") as server:
         code, out, _ = await run_doctor_process("--url", server.url, COLUMNS="80")
         assert (code, normalize_output(out)) == (2, normalize_output(cache))
     async with lock_server("--maxmemory", "100mb", "--appendonly", "yes") as server:
         code, out, _ = await run_doctor_process("--url", server.url, COLUMNS="80")
-        assert (code, normalize_output(out)) == (0, normalize_output(better))
+        assert (code, out.split(": ")[-1].strip()) == (0, "1 note")

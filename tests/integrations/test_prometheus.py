@@ -24,7 +24,7 @@ from tests.conftest import MakeClient
 
 pytestmark = [pytest.mark.deep, pytest.mark.virtual]
 
-GUIDE = (Path(__file__).parents[2] / "docs/operations/prometheus.md").read_text("utf-8")
+GUIDE = (Path(__file__).parents[2] / "docs/operations/observability.md").read_text("utf-8")
 ALERTS = {
     "LockLeaseLost": {
         "exp_labels": {"aiodlock_lock_name": "lost", "aiodlock_lock_lost_reason": "expired"},

@@ -1,4 +1,4 @@
-"""The Lua scripts name their keys and arguments, and the reference page shows every script."""
+"""The Lua scripts name their keys and arguments."""
 
 from __future__ import annotations
 
@@ -21,9 +21,3 @@ def test_keys_and_argv_are_used_only_to_bind_names() -> None:
     ]
     assert uses
     assert [(path, line) for path, line in uses if not BINDING.fullmatch(line)] == []
-
-
-def test_reference_page_shows_every_script_of_the_backend() -> None:
-    page = (ROOT / "docs/reference/scripts.md").read_text("utf-8")
-    shown = sorted(re.findall(r'--8<-- "(.+)"', page))
-    assert shown == [path.name for path in SCRIPTS if "_backends" in path.parts]
