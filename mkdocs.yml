@@ -87,17 +87,18 @@ nav:
       - Installation: getting-started/installation.md
       - Tutorial: getting-started/tutorial.md
       - Examples: examples/index.md
-      # Shortcuts to pages of the Guides tab, so that they are one click from the home page.
-      - Frameworks:
-          - FastAPI: integrations/fastapi/
-          - Django: integrations/django/
-          - Celery: integrations/celery/
       - Other libraries:
           - Library comparison: concepts/comparison.md
           - Benchmarks: benchmarks.md
           - Migration from redis-py: getting-started/redis-py-migration.md
           - Migration from Redisson: getting-started/redisson-migration.md
       - Migration from other libraries: getting-started/other-libraries.md
+      # Shortcuts to pages of the Guides tab, so that they are one click from the home page.
+      # Without the `#`, those pages would appear under this tab instead.
+      - Frameworks:
+          - FastAPI: integrations/fastapi/#
+          - Django: integrations/django/#
+          - Celery: integrations/celery/#
   - Guides:
       - Integrations:
           - FastAPI: integrations/fastapi.md
