@@ -221,7 +221,7 @@ class RequestBatcher:
                     call
                 )
                 continue
-            call.on_reply(["kept", results[call.key]] if reply == ["kept"] else reply)
+            call.on_reply(["cached", results[call.key]] if reply == ["cached"] else reply)
             if not self.is_subscribed and len(reply) > 2:
                 for message in reply[2] or ():
                     self._listener.on_notification(message)
