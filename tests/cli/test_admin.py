@@ -74,7 +74,7 @@ async def test_ls_reports_holder_ttl_token_and_waiters(
     other = make_client(label="other")
     async with locks.lock("a") as lease, locks.lock("b"), queued_waiter(other.lock("a")):
         info = await locks.lock("a").inspect()
-        (first, second) = (await cli("ls", "--json")).json["names"]
+        (first, second) = (await cli("ls", "--json")).json["locks"]
     assert (first["name"], first["kind"], first["held"]) == ("a", "lock", True)
     assert (first["holder"], first["fencing_token"]) == (info.holder, lease.fencing_token)
     assert 0 < first["ttl_left"] <= 30.0
@@ -85,10 +85,10 @@ async def test_ls_reports_holder_ttl_token_and_waiters(
 
 async def test_ls_lists_queue_without_holder(cli: CliRunner, queue: ScriptDriver) -> None:
     await queue.expire_lock()
-    (only,) = (await cli("ls", "--json")).json["names"]
+    (only,) = (await cli("ls", "--json")).json["locks"]
     assert (only["name"], only["held"], only["waiters"]) == ("name", False, 1)
     result = await cli("ls")
-    assert result.out.splitlines()[2].split()[:3] == ["name", "lock", "none"]
+    assert result.out.splitlines()[2].split()[:4] == ["name", "not", "held", "none"]
 
 
 async def test_ls_omits_free_locks(cli: CliRunner, locks: LockClient) -> None:
@@ -138,7 +138,7 @@ async def test_ls_classifies_foreign_keys(cli: CliRunner, redis: Redis) -> None:
         result = await cli("ls", "--json")
         text = await cli("ls")
     assert result.code == text.code == 0
-    kinds = {each["name"]: (each["kind"], each["not_a_lock"]) for each in result.json["names"]}
+    kinds = {each["name"]: (each["kind"], each["foreign_type"]) for each in result.json["locks"]}
     assert kinds == {
         "old": ("foreign", None),
         "hash": ("not a lock", "hash"),
@@ -158,8 +158,8 @@ async def test_ls_escapes_control_characters(cli: CliRunner, locks: LockClient) 
     assert all(line.isprintable() for line in lines)
     assert sorted(get_lock_names(found.json)) == sorted(names)
     # Two wide characters take four columns, so the next field starts two characters earlier.
-    assert {line.index("lock") for line in lines[2:] if "日" not in line} == {
-        next(line.index("lock") for line in lines if "日" in line) + 2
+    assert {line.index("held") for line in lines[2:] if "日" not in line} == {
+        next(line.index("held") for line in lines if "日" in line) + 2
     }
 
 
@@ -199,7 +199,7 @@ async def test_ls_reports_truncation_at_limit(
         assert (await cli("ls", "--limit", "5", "--json")).json["is_complete"] is True
     await redis.eval("for n = 1, 9999 do redis.call('SET', 'aiodlock:{' .. n .. '}', n) end", 0)
     await redis.config_resetstat()
-    assert len((await cli("ls", "--limit", "10", "--json")).json["names"]) == 10
+    assert len((await cli("ls", "--limit", "10", "--json")).json["locks"]) == 10
     stats = await redis.info("commandstats")
     assert stats["cmdstat_scan"]["calls"] == 1
     assert stats["cmdstat_evalsha"]["calls"] == 10
@@ -259,7 +259,7 @@ async def test_show_lists_holder_and_waiters_without_owner_tokens(
     queue = found["queue"]
     assert [each["holder"].partition(":")[0] for each in queue] == ["one", "other"]
     assert queue[0]["waited"] >= queue[1]["waited"] >= 0
-    assert all(0 < each["alive_for"] <= 6.0 for each in queue)
+    assert all(0 < each["ttl_left"] <= 6.0 for each in queue)
     assert str(lease.fencing_token) in text.out
     assert len(tokens) == 3
     assert not [token for token in tokens if token in result.out + text.out]
@@ -274,7 +274,7 @@ async def test_show_marks_dead_waiter(cli: CliRunner, queue: ScriptDriver) -> No
     assert "overdue" in result.out
     (only,) = (await cli("show", "name", "--json")).json["queue"]
     assert only["holder"] == CLIENT_2
-    assert only["alive_for"] < 0
+    assert only["ttl_left"] < 0
     after = await queue.state()
     assert after._replace(ttls_ms={}) == before._replace(ttls_ms={})
 
@@ -435,14 +435,14 @@ async def test_break_with_yes_hands_the_lock_to_the_next_waiter(
     other = make_client(label="other")
     lease = await locks.lock("a", auto_extend=False).acquire()
     async with queued_waiter(other.lock("a")):
-        result = await cli("break", "a", "--yes", "--json")
+        result = await cli("break", "a", "-y", "--json")
         assert result.code == 0
         info = await locks.lock("a").inspect()
         assert info.holder is not None
         assert info.holder.startswith("other:")
     await lease.release()
     assert [each["fencing_token"] for each in result.json["broken"]] == [lease.fencing_token]
-    assert result.json["now"]["holder"] == info.holder
+    assert result.json["lock"]["holder"] == info.holder
     assert lease.owner_token not in result.out + result.err
 
 

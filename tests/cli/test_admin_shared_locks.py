@@ -21,7 +21,7 @@ async def test_ls_shows_number_of_holders(cli: CliRunner, locks: LockClient) -> 
     pool = locks.semaphore("pool", permits=3)
     async with locks.reader("doc"), locks.reader("doc"), locks.writer("w"), pool, pool:
         result = await cli("ls")
-        doc, many, writer = (await cli("ls", "--json")).json["names"]
+        doc, many, writer = (await cli("ls", "--json")).json["locks"]
     lines = result.out.splitlines()[2:]
     kinds = ["2 readers", "2 of 3 permits", "writer"]
     assert [kind in line for kind, line in zip(kinds, lines, strict=True)] == [True] * 3
@@ -50,7 +50,7 @@ async def test_show_reports_access_mode_of_holders_and_waiters(
 async def test_ls_lists_semaphore_with_only_waiters(cli: CliRunner, redis: Redis) -> None:
     """The holder has expired, and the waiter has not polled yet."""
     await redis.zadd("aiodlock:{pool}:queue", {f"{CLIENT_1}:1s3": 1})
-    (only,) = (await cli("ls", "--json")).json["names"]
+    (only,) = (await cli("ls", "--json")).json["locks"]
     assert (only["kind"], only["held"], only["permits"]) == ("semaphore", False, 3)
     assert "0 of 3 permits" in (await cli("ls")).out
 
@@ -87,7 +87,7 @@ async def test_breaking_all_readers_admits_writer(
     assert {each["fencing_token"] for each in result.json["broken"]} == {
         lease.fencing_token for lease in readers
     }
-    assert result.json["now"]["fencing_token"] == writer.fencing_token
+    assert result.json["lock"]["fencing_token"] == writer.fencing_token
     for lease in readers:
         await lease.release()
 

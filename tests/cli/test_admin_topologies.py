@@ -141,7 +141,7 @@ async def test_quorum_lock_is_listed_once_and_broken_on_all_nodes(
             return all(str(lease.fencing_token) in str(value) for value in values)
 
         await wait_until(is_on_every_node)
-        (only,) = (await quorum_cli("ls", "--json")).json["names"]
+        (only,) = (await quorum_cli("ls", "--json")).json["locks"]
         assert only["holder"] == lease.holder
         assert only["fencing_token"] == lease.fencing_token
         result, text = await quorum_cli("show", "n", "--json"), await quorum_cli("show", "n")
@@ -214,10 +214,12 @@ async def test_ls_watch_prints_successive_listings_to_a_pipe(
     async with locks.lock("a"):
         assert "\x1b" not in "".join(await _collect_watch_output(server.url, server.url))
         rounds = [
-            json.loads(line) for line in await _collect_watch_output(server.url, "names", "--json")
+            json.loads(line) for line in await _collect_watch_output(server.url, "locks", "--json")
         ]
-    assert all(get_lock_names(each) == ["a"] for each in rounds)
-    assert all(first["at"] < second["at"] for first, second in itertools.pairwise(rounds))
+    assert all(get_lock_names(each) == ["a"] and each["error"] is None for each in rounds)
+    assert all(
+        first["timestamp"] < second["timestamp"] for first, second in itertools.pairwise(rounds)
+    )
 
 
 WATCH_COMMAND = (*PROGRAM, "ls", "--watch", "0.1")

@@ -95,7 +95,7 @@ async def test_show_reports_a_result_and_break_discards_it(
     assert await quote() == 1
     broken = await cli("break", name, "--yes", "--json")
     assert (broken.code, broken.json["discarded_result"]) == (0, True)
-    assert broken.json["now"]["result_ttl_left"] is None
+    assert broken.json["lock"]["result_ttl_left"] is None
     assert "discarded the cached result" in broken.err
     assert (await cli("break", name, "--yes")).code == 3
     assert await quote() == 2
@@ -134,7 +134,7 @@ async def test_break_discards_the_result_of_a_call_that_finishes_just_before_it(
     if uses_cli:
         broken = await CliRunner(capsys, monkeypatch, url)("break", name, "--yes", "--json")
         assert (broken.code, broken.json["discarded_result"]) == (0, True)
-        assert broken.json["now"]["result_ttl_left"] is None
+        assert broken.json["lock"]["result_ttl_left"] is None
     else:
         assert await locks.lock(name).break_lock()
     assert await call == "outdated"

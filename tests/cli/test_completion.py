@@ -17,7 +17,7 @@ pytestmark = pytest.mark.realtime
         ("doc", "doctor"),
         ("ls --wat", "ls --watch"),
         ("run --no-w", "run --no-wait"),
-        ("demo --store po", "demo --store postgres"),
+        ("demo --backend po", "demo --backend postgres"),
         ("completion z", "completion zsh"),
     ],
 )

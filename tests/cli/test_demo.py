@@ -142,7 +142,7 @@ def test_outcome_is_expected_only_if_just_the_naive_locks_fail(
     [
         ((), 64, "COMMAND"),
         (("fly",), 64, "invalid choice"),
-        (("demo", "--seconds", "11m"), 64, "must be between 10 and 600"),
+        (("demo", "--duration", "11m"), 64, "must be between 10s and 10m"),
         (("demo", "--url", "memory://"), 64, "Unsupported URL scheme 'memory'"),
         (("demo", "--url", "redis://127.0.0.1:1"), 69, "cannot connect"),
         (("demo",), 69, "AIODLOCK_SERVER"),

@@ -29,7 +29,7 @@ from tests.support.internals import (
     format_json,
     format_seconds,
     format_text,
-    get_worst_severity,
+    get_highest_severity,
     has_reachable_majority,
     parse_info,
     run_checks,
@@ -232,11 +232,11 @@ def test_check_reports_problem_but_not_near_miss(kind: str) -> None:
 def test_healthy_server_has_only_ok_findings() -> None:
     """Each single-server check produces one finding with a description."""
     found = build_findings(run_checks(make_healthy_facts(), PLAN))
-    assert get_worst_severity(found) is Severity.OK
+    assert get_highest_severity(found) is Severity.OK
     assert [one.kind.id for one in found] == [
         check for check in CHECKS if check not in ("cluster", "quorum")
     ]
-    assert all(one.text and one.address == "redis://good:6379" for one in found)
+    assert all(one.result and one.address == "redis://good:6379" for one in found)
 
 
 def test_checks_do_not_guess_unavailable_facts() -> None:
@@ -251,7 +251,7 @@ def test_checks_do_not_guess_unavailable_facts() -> None:
     found = build_findings(
         run_checks(make_changed_facts(with_info(aof_enabled="0"), without_config), PLAN)
     )
-    (text,) = [one.text for one in found if one.kind.id == "aof-disabled"]
+    (text,) = [one.result for one in found if one.kind.id == "aof-disabled"]
     assert "snapshot settings unknown" in text
 
 
@@ -259,15 +259,15 @@ def test_latency_severity_depends_on_ttl() -> None:
     """A latency that is fine for a TTL of 30 s is too high for a TTL of 0.5 s."""
     facts = make_changed_facts(with_fields(latencies_s=[0.06]))
     assert (
-        get_worst_severity(build_findings(run_checks(facts, DiagnosticsConfig(ttl=30))))
+        get_highest_severity(build_findings(run_checks(facts, DiagnosticsConfig(ttl=30))))
         is Severity.OK
     )
     assert (
-        get_worst_severity(build_findings(run_checks(facts, DiagnosticsConfig(ttl=0.5))))
+        get_highest_severity(build_findings(run_checks(facts, DiagnosticsConfig(ttl=0.5))))
         is Severity.WARNING
     )
     assert (
-        get_worst_severity(build_findings(run_checks(facts, DiagnosticsConfig(ttl=0.15))))
+        get_highest_severity(build_findings(run_checks(facts, DiagnosticsConfig(ttl=0.15))))
         is Severity.DANGER
     )
 
@@ -327,9 +327,9 @@ def test_quorum_check_reports_problem_but_not_near_miss(kind: str) -> None:
 
 def test_quorum_finding_states_fault_tolerance() -> None:
     (found,) = build_findings(run_quorum_checks(make_quorum_facts(count=5)))
-    assert (found.kind.severity, found.text) == (Severity.OK, "5 nodes; 2 can fail")
+    assert (found.kind.severity, found.result) == (Severity.OK, "5 nodes; 2 can fail")
     (found,) = build_findings(run_quorum_checks(make_quorum_facts(UNREACHABLE, count=5)))
-    assert found.text == "4 of 5 nodes are healthy; 1 more can fail"
+    assert found.result == "4 of 5 nodes are healthy; 1 more can fail"
 
 
 @pytest.mark.parametrize("sync", ["everysec", "no", None])
@@ -360,7 +360,7 @@ def test_every_finding_kind_is_tested_and_documented() -> None:
     # These kinds are covered by the tests of each backend.
     backend_kinds = {id_ for id_ in bad if id_.startswith(("postgres-", "etcd-", "zookeeper-"))}
     assert bad == {*CASES, *QUORUM_CASES, "restart-delay", "refused", *backend_kinds}
-    general = {"severities", "exit-codes", "json-output", "effect-on-the-server"}
+    general = {"severities", "exit-codes", "effect-on-the-server"}
     assert set(_parse_page_sections()) - general == FINDING_KINDS.keys()
 
 
@@ -373,11 +373,11 @@ def _parse_page_sections() -> dict[str, str]:
 
 @pytest.mark.parametrize("id_", FINDING_KINDS)
 def test_page_explains_every_kind_under_its_anchor(id_: str) -> None:
-    """The page must repeat the command's explanation and remedy word for word."""
+    """The page must repeat the command's explanation and fix word for word."""
     kind = FINDING_KINDS[id_]
     section = " ".join(_parse_page_sections()[id_].split())
     assert kind.why in section
-    assert kind.remedy in section
+    assert kind.fix in section
     if kind.severity is not Severity.OK:
         assert f"**{kind.severity}**" in section
 
@@ -472,24 +472,24 @@ def test_text_of_several_servers_explains_a_kind_once() -> None:
     )
 
 
-def test_json_includes_explanation_and_remedy_for_every_finding() -> None:
+def test_json_includes_explanation_and_fix_for_every_finding() -> None:
     found = [
         *collect_findings(with_config(appendfsync="everysec")),
         *build_findings(run_quorum_checks(make_quorum_facts(count=4))),
     ]
     data = json.loads(format_json(found, PLAN, 0))
-    assert (data["worst"], data["exit_code"], data["ttl"]) == ("note", 0, 30.0)
+    assert (data["severity"], data["exit_code"], data["ttl"]) == ("note", 0, 30.0)
     assert len(data["findings"]) == len(found)
-    by_kind = {one["kind"]: one for one in data["findings"]}
-    assert by_kind["even-nodes"]["server"] is None
-    assert by_kind["fsync-everysec"] == {
+    by_id = {one["id"]: one for one in data["findings"]}
+    assert by_id["even-nodes"]["server"] is None
+    assert by_id["fsync-everysec"] == {
         "server": FIRST_NODE_URL,
         "check": "persistence",
-        "kind": "fsync-everysec",
+        "id": "fsync-everysec",
         "severity": "note",
-        "seen": "AOF enabled, appendfsync everysec",
+        "result": "AOF enabled, appendfsync everysec",
         "why": FINDING_KINDS["fsync-everysec"].why,
-        "remedy": FINDING_KINDS["fsync-everysec"].remedy,
+        "fix": FINDING_KINDS["fsync-everysec"].fix,
     }
 
 
@@ -507,10 +507,12 @@ def test_json_includes_explanation_and_remedy_for_every_finding() -> None:
         (["unreachable", "not-redis", None], ["unreachable"], 69),
     ],
 )
-def test_exit_code_reflects_worst_finding(failures: list[Any], kinds: list[str], code: int) -> None:
+def test_exit_code_reflects_highest_severity(
+    failures: list[Any], kinds: list[str], code: int
+) -> None:
     """The exit code is 69 only if too few servers respond for any lock to be acquired."""
     facts = [ServerFacts("x", failure=failure and (failure, "words")) for failure in failures]
-    findings = [Finding(FINDING_KINDS[kind], "seen") for kind in kinds]
+    findings = [Finding(FINDING_KINDS[kind], "result") for kind in kinds]
     assert compute_exit_code(findings, is_reachable=has_reachable_majority(facts)) == code
 
 

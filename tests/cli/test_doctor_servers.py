@@ -57,8 +57,8 @@ class DoctorResult:
     def __init__(self, code: int, output: str) -> None:
         self.code, self.output = code, output
         found = json.loads(output)["findings"]
-        self.ok = {one["kind"]: one["seen"] for one in found if one["severity"] == "ok"}
-        self.bad = {one["kind"]: one["seen"] for one in found if one["severity"] != "ok"}
+        self.ok = {one["id"]: one["result"] for one in found if one["severity"] == "ok"}
+        self.bad = {one["id"]: one["result"] for one in found if one["severity"] != "ok"}
         self.kinds = set(self.bad)
 
 
@@ -71,7 +71,7 @@ async def run_doctor(*urls: str, plan: DiagnosticsConfig = LONG_TIMEOUT_PLAN) ->
 async def get_findings_by_kind(url: str) -> dict[str, str]:
     """Return the text of every finding for one server, including OK findings, by kind."""
     return {
-        one.kind.id: one.text
+        one.kind.id: one.result
         for one in build_findings(
             run_checks(
                 await collect_facts(parse_redis_url(url), LONG_TIMEOUT_PLAN), LONG_TIMEOUT_PLAN

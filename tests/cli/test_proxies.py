@@ -68,7 +68,7 @@ async def test_proxy_that_closes_the_connection_is_listed_as_a_cause(
                 await locks.lock("report").try_acquire()
         result = await run_doctor(url)
     assert (result.code, result.kinds) == (69, {"unreachable"})
-    assert "proxy" in FINDING_KINDS["unreachable"].remedy
+    assert "proxy" in FINDING_KINDS["unreachable"].fix
 
 
 @pytest.mark.parametrize("proxy_class", [HAProxy, Twemproxy])

@@ -184,24 +184,24 @@ async def test_run_without_dashes_takes_the_rest_as_the_command(server: LockServ
         (["--prefix", "{", "n", "--", "true"], "prefix"),
         (["", "--", "true"], "non-empty"),
         (["-q", "-v", "n", "--", "true"], "not allowed with"),
-        (["--permits", "2", "--reader", "n", "--", "true"], "not allowed with"),
-        (["--reader", "--writer", "n", "--", "true"], "not allowed with"),
+        (["--permits", "2", "--read-lock", "n", "--", "true"], "not allowed with"),
+        (["--read-lock", "--write-lock", "n", "--", "true"], "not allowed with"),
         (["--permits", "0", "n", "--", "true"], "permits"),
         (["--permits", "some", "n", "--", "true"], "invalid int"),
         *(
-            ([*kind, "--min-hold", "9", "n", "--", "true"], "with --permits, --reader or --w")
-            for kind in (["--permits", "2"], ["--reader"], ["--writer"])
+            ([*kind, "--min-hold", "9", "n", "--", "true"], "with --permits, --read-lock or --w")
+            for kind in (["--permits", "2"], ["--read-lock"], ["--write-lock"])
         ),
         *(
             (["--every", "9", *other, "n", "--", "true"], "--every cannot be combined")
-            for other in (["-n"], ["--min-hold", "9"], ["--reader"], ["--permits", "2"])
+            for other in (["-n"], ["--min-hold", "9"], ["--read-lock"], ["--permits", "2"])
         ),
         (["--cron", "0 3 * * *", "-n", "n", "--", "true"], "--cron cannot be combined"),
         (["--cron", "@daily", "n", "--", "true"], "such as '0 3 * * *'"),
         (["--cron", "0 3 * * *", "--timezone", "Mars", "n", "--", "true"], "'Asia/Shanghai'"),
-        (["--cron", "0 3 * * *", "--grace", "0", "n", "--", "true"], "at least 1"),
+        (["--cron", "0 3 * * *", "--misfire-grace", "0", "n", "--", "true"], "at least 1"),
         (["--every", "9", "--timezone", "UTC", "n", "--", "true"], "require --cron"),
-        (["--grace", "9", "n", "--", "true"], "require --cron"),
+        (["--misfire-grace", "9", "n", "--", "true"], "require --cron"),
         (["--every", "0", "n", "--", "true"], "at least 0.1"),
         (["--permits", "2", *THREE_URLS, "n", "--", "true"], "a semaphore is unsafe"),
         (["--url", "http://h", "n", "--", "true"], "--url: Unsupported URL scheme 'http'"),
@@ -259,7 +259,7 @@ sys.exit(main())
 
 
 @pytest.mark.parametrize("between", [(), (*RUN_COMMAND, "m", "--")])
-@pytest.mark.parametrize("kind", [(), ("--permits", "2"), ("--reader",)])
+@pytest.mark.parametrize("kind", [(), ("--permits", "2"), ("--read-lock",)])
 async def test_run_under_the_same_lock_exits_64_and_does_not_wait(
     server: LockServer, kind: tuple[str, ...], between: tuple[str, ...]
 ) -> None:
@@ -757,14 +757,14 @@ async def test_permits_limit_number_of_concurrent_runs(server: LockServer) -> No
 
 async def test_readers_run_together_and_writers_alone(server: LockServer) -> None:
     command = ("sh", "-c", 'test "$AIODLOCK_FENCING_TOKEN" -gt 0 && echo $AIODLOCK_HOLDER')
-    async with CliRunProcess(server.url, "--reader", "n", "--", *COMMAND_WITH_CHILD) as reader:
+    async with CliRunProcess(server.url, "--read-lock", "n", "--", *COMMAND_WITH_CHILD) as reader:
         await reader.wait_started()
-        code, holder, _ = await run_cli(server.url, "-n", "--reader", "n", "--", *command)
+        code, holder, _ = await run_cli(server.url, "-n", "--read-lock", "n", "--", *command)
         assert (code, holder.count(":")) == (0, 1)
-        assert (await run_cli(server.url, "-n", "--writer", "n", "--", "true"))[0] == 75
+        assert (await run_cli(server.url, "-n", "--write-lock", "n", "--", "true"))[0] == 75
         reader.process.send_signal(signal.SIGTERM)
         await reader.communicate()
-    code, holder, _ = await run_cli(server.url, "-n", "--writer", "n", "--", *command)
+    code, holder, _ = await run_cli(server.url, "-n", "--write-lock", "n", "--", *command)
     assert (code, holder.count(":")) == (0, 1)
 
 
@@ -826,7 +826,7 @@ async def test_every_runs_command_once_per_interval_across_processes(server: Loc
 
 
 async def test_cron_runs_each_tick_once_across_processes(server: LockServer) -> None:
-    options = ("--cron", "* * * * * *", "--timezone", "Asia/Shanghai", "--grace", "60")
+    options = ("--cron", "* * * * * *", "--timezone", "Asia/Shanghai", "--misfire-grace", "60")
     # The command ignores SIGTERM. Otherwise, the forwarded signal could kill the shell after it has
     # printed its line, and the other process would correctly retry that tick.
     command = ("n", "--", "sh", "-c", "trap '' TERM; echo $AIODLOCK_SCHEDULED_AT")

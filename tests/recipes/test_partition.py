@@ -472,7 +472,7 @@ async def test_ls_shows_members_items_and_pending_moves(
     await wait_until(lambda: len(second.owned) == 11)
     async with locks.reader("doc"), locks.lock("doc:1"):
         (part,) = (await cli("ls", "--json")).json["partitions"]
-    assert (part["names"], part["quota"]) == (sorted(NAMES), 11)
+    assert (part["items"], part["quota"]) == (sorted(NAMES), 11)
 
 
 # Argument validation.

@@ -169,4 +169,4 @@ def run_main(*argv: str) -> int:
 
 
 def get_lock_names(listing: Any) -> list[str]:
-    return [each["name"] for each in listing["names"]]
+    return [each["name"] for each in listing["locks"]]

@@ -52,7 +52,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         " errors, such as unrelated data in the lock's key; 77 if permission is denied.",
     )
     parser.add_argument("name", metavar="NAME", help="lock name")
-    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
     parser.add_argument(
         "--fencing-token",
         type=int,
@@ -193,7 +193,7 @@ def _print_json_result(
         {
             "broken": entries,
             "discarded_result": discarded_result,
-            "now": full_report_to_json(report),
+            "lock": full_report_to_json(report),
         }
     )
 

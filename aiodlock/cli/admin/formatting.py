@@ -123,7 +123,7 @@ class PartitionAssignment(TypedDict):
     holder: str
     is_member: bool
     quota: int
-    names: list[str]
+    items: list[str]
 
 
 def print_notice(args: argparse.Namespace, text: str) -> None:
@@ -183,8 +183,10 @@ def build_lock_row(report: LockReport) -> list[TableCell]:
 
 
 def format_state_column(report: LockReport) -> str:
-    """Return the text of the state column, such as "lock", "2 readers" or "1 of 3 permits"."""
+    """Return the text of the state column, such as "held", "2 readers" or "1 of 3 permits"."""
     holder_count = report.snapshot.holder_count
+    if report.kind == "lock":
+        return "held" if report.snapshot.holders else "not held"
     if report.kind == "readers" and report.snapshot.holders:
         return f"{holder_count} {'member' if report.is_partition_group else 'reader'}" + "s" * (
             holder_count > 1
@@ -282,7 +284,7 @@ def report_to_json(report: LockReport) -> dict[str, Any]:
         "waiters": snapshot.waiters,
         "longest_wait": report.longest_wait,
         "last_fencing_token": snapshot.last_fencing_token,
-        "not_a_lock": snapshot.foreign_type,
+        "foreign_type": snapshot.foreign_type,
         "guard_pids": snapshot.guard_pids,
     }
 
@@ -293,7 +295,7 @@ def full_report_to_json(report: LockReport) -> dict[str, Any]:
         {
             "holder": _parse_waiter_holder_id(waiter.token),
             "waited": waiter.waited,
-            "alive_for": waiter.ttl_left,
+            "ttl_left": waiter.ttl_left,
         }
         for waiter in report.snapshot.queue
     ]
@@ -502,9 +504,9 @@ def build_partition_assignments(
             holder=holder_id,
             is_member=holder_id in members,
             quota=quotas[holder_id],
-            names=names,
+            items=items,
         )
-        for holder_id, names in items_by_holder.items()
+        for holder_id, items in items_by_holder.items()
     ]
 
 
@@ -516,7 +518,7 @@ def format_assignments(
         [
             TableCell(escape_control_chars(assignment["partition"])),
             TableCell(format_short_holder_id(assignment["holder"])),
-            TableCell(str(len(assignment["names"]))),
+            TableCell(str(len(assignment["items"]))),
             TableCell(_describe_pending_rebalance(assignment)),
         ]
         for assignment in assignments
@@ -528,7 +530,7 @@ def format_assignments(
 
 
 def _describe_pending_rebalance(assignment: PartitionAssignment) -> str:
-    surplus = len(assignment["names"]) - assignment["quota"]
+    surplus = len(assignment["items"]) - assignment["quota"]
     if not assignment["is_member"]:
         return f"releasing {surplus} (member left or died)"
     return f"releasing {surplus}" if surplus > 0 else f"acquiring {-surplus}" if surplus else "-"

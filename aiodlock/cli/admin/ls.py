@@ -283,11 +283,11 @@ def _format_notes(listing: LockListing, args: argparse.Namespace) -> list[str]:
 
 def _listing_to_json(listing: LockListing, args: argparse.Namespace) -> dict[str, Any]:
     return {
-        "at": time.time(),
+        "timestamp": time.time(),
         "prefix": args.prefix,
         "pattern": args.pattern,
         "is_complete": listing.is_complete,
-        "silent": listing.unreachable,
-        "names": [report_to_json(report) for report in listing.reports],
+        "unreachable": listing.unreachable,
+        "locks": [report_to_json(report) for report in listing.reports],
         "partitions": listing.assignments,
     }

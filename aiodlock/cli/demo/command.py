@@ -24,14 +24,14 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         " 1 for any other result; 64 for a usage error; 69 if the server is unavailable.",
     )
     parser.add_argument(
-        "--seconds",
+        "--duration",
         type=parse_duration,
         default=15.0,
         metavar="DURATION",
         help="approximate duration, from 10s to 10m (default: %(default)g)",
     )
     parser.add_argument(
-        "--store",
+        "--backend",
         choices=("redis", "postgres"),
         default="redis",
         help="type of embedded server to start (default: %(default)s)",
@@ -46,13 +46,13 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 
 def _run(args: argparse.Namespace) -> int:
-    if not 10 <= args.seconds <= 600:
-        args.parser.error("--seconds must be between 10 and 600")
+    if not 10 <= args.duration <= 600:
+        args.parser.error("--duration must be between 10s and 10m")
     # These modules load much of redis-py, so a top-level import would slow down the other commands.
     from aiodlock.cli.demo.scenario import run_demo
     from aiodlock.testing import lock_server, postgres_server
 
-    start_server = postgres_server if args.store == "postgres" else lock_server
+    start_server = postgres_server if args.backend == "postgres" else lock_server
     with ExitStack() as stack:
         # Raise `SystemExit` on SIGTERM, so that the cleanup code removes the embedded server's
         # files and the demo's keys.
@@ -66,4 +66,4 @@ def _run(args: argparse.Namespace) -> int:
             raise CommandError(
                 "the demo supports only Redis, Valkey and PostgreSQL", ExitCode.USAGE
             )
-        return 0 if run_demo(url, args.seconds) else 1
+        return 0 if run_demo(url, args.duration) else 1

@@ -42,7 +42,7 @@ _OBSERVATION_S: Final = 2 * TTL_S  # Long enough for a long job to end or a leas
 _PHASE_TIMEOUT_S: Final = 60.0  # A phase of the demo takes this long only if it is stuck.
 
 
-def run_demo(url: str, seconds: float) -> bool:
+def run_demo(url: str, duration_s: float) -> bool:
     """Run the demo on the server at `url`, and return whether the results were as expected."""
     prefix = f"aiodlock-demo:{secrets.token_hex(4)}:"
     histories: list[list[Interval]] = []
@@ -62,7 +62,7 @@ def run_demo(url: str, seconds: float) -> bool:
             for position, lock in enumerate(locks, 1):
                 _print_paragraph(f"{position}/{len(LOCK_DESCRIPTIONS)}  {lock}")
                 histories.append(
-                    _run_scenario(lock, url, prefix, seconds / len(LOCK_DESCRIPTIONS), progress)
+                    _run_scenario(lock, url, prefix, duration_s / len(LOCK_DESCRIPTIONS), progress)
                 )
                 progress.advance(progress.task_ids[0])
     header = ("lock", "acquired", "overlaps", "after the kill", "fencing tokens")

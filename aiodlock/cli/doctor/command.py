@@ -111,11 +111,11 @@ def compute_exit_code(findings: Sequence[Finding], *, is_reachable: bool) -> int
     The code is 69 if the server is unreachable. Otherwise, it follows the Nagios plugin convention:
     2 if any finding has the severity `danger`, 1 if any is a `warning`, and 0 if neither applies.
     """
-    from aiodlock.cli.doctor.catalog import Severity, get_worst_severity
+    from aiodlock.cli.doctor.catalog import Severity, get_highest_severity
 
     if not is_reachable:
         return ExitCode.UNREACHABLE
-    return {Severity.WARNING: 1, Severity.DANGER: 2}.get(get_worst_severity(findings), 0)
+    return {Severity.WARNING: 1, Severity.DANGER: 2}.get(get_highest_severity(findings), 0)
 
 
 async def _diagnose(locks: LockClient, config: DiagnosticsConfig) -> Diagnosis:

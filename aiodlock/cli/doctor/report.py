@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, TypeVar
 
 from aiodlock._backends.diagnostics import DiagnosticsConfig
-from aiodlock.cli.doctor.catalog import Finding, FindingKind, Severity, get_worst_severity
+from aiodlock.cli.doctor.catalog import Finding, FindingKind, Severity, get_highest_severity
 from aiodlock.cli.terminal import CellStyle, TableCell, format_table
 
 _T = TypeVar("_T")
@@ -53,7 +53,7 @@ def format_json(findings: Sequence[Finding], config: DiagnosticsConfig, exit_cod
     """Format the report as JSON."""
     return json.dumps(
         {
-            "worst": get_worst_severity(findings),
+            "severity": get_highest_severity(findings),
             "exit_code": exit_code,
             "ttl": config.ttl,
             "prefix": config.prefix,
@@ -61,11 +61,11 @@ def format_json(findings: Sequence[Finding], config: DiagnosticsConfig, exit_cod
                 {
                     "server": finding.address or None,
                     "check": finding.kind.check,
-                    "kind": finding.kind.id,
+                    "id": finding.kind.id,
                     "severity": finding.kind.severity,
-                    "seen": finding.text,
+                    "result": finding.result,
                     "why": finding.kind.why,
-                    "remedy": finding.kind.remedy,
+                    "fix": finding.kind.fix,
                 }
                 for finding in findings
             ],
@@ -81,7 +81,7 @@ def _build_rows(findings: Sequence[Finding], width: int) -> Iterator[list[TableC
     for finding in findings:
         kind = finding.kind
         first, *rest = textwrap.wrap(
-            _escape_unprintable(finding.text), text_width, break_on_hyphens=False
+            _escape_unprintable(finding.result), text_width, break_on_hyphens=False
         ) or [""]
         yield [
             TableCell(kind.severity, _STYLES[kind.severity]),
@@ -102,7 +102,7 @@ def _format_explanation(kind: FindingKind, affected: Sequence[str], width: int) 
         f"{kind.severity}: {kind.id} ({kind.check})",
         *(_wrap_labeled("at", ", ".join(affected), width) if affected else ()),
         *_wrap_labeled("why", kind.why, width),
-        *_wrap_labeled("fix", kind.remedy, width),
+        *_wrap_labeled("fix", kind.fix, width),
         "",
     ]
 

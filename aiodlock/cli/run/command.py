@@ -129,7 +129,7 @@ def _add_schedule_options(parser: argparse.ArgumentParser) -> None:
         help="time zone for the --cron schedule, such as Asia/Shanghai (default: UTC)",
     )
     group.add_argument(
-        "--grace",
+        "--misfire-grace",
         type=parse_duration,
         metavar="DURATION",
         help="with --cron, how long after the scheduled time to start a missed run or retry a"
@@ -216,10 +216,10 @@ def _add_lock_type_options(parser: argparse.ArgumentParser) -> None:
         help="use a semaphore with N permits (not supported with Redlock)",
     )
     exclusive.add_argument(
-        "--reader", action="store_true", help="acquire a read lock, shared with other readers"
+        "--read-lock", action="store_true", help="acquire a read lock, shared with other readers"
     )
     exclusive.add_argument(
-        "--writer",
+        "--write-lock",
         action="store_true",
         help="acquire a write lock, which excludes readers and writers",
     )
@@ -232,8 +232,8 @@ def _run(args: argparse.Namespace) -> int:
     command = _parse_command(args)
     client = create_client_from_args(args, failover_grace=args.failover_grace)
     try:
-        if args.cron is None and (args.timezone is not None or args.grace is not None):
-            raise ValueError("--timezone and --grace require --cron")
+        if args.cron is None and (args.timezone is not None or args.misfire_grace is not None):
+            raise ValueError("--timezone and --misfire-grace require --cron")
         if _is_periodic(args):
             _build_periodic_job_runner(client, args)
         else:
@@ -292,10 +292,10 @@ def _build_periodic_job_runner(
     Its only remaining argument is the job function.
     """
     incompatible = (args.wait, args.min_hold, args.permits)
-    if any(option is not None for option in incompatible) or args.reader or args.writer:
+    if any(option is not None for option in incompatible) or args.read_lock or args.write_lock:
         raise ValueError(
             f"{'--every' if args.cron is None else '--cron'} cannot be combined with -n, -w,"
-            " --min-hold, --permits, --reader or --writer"
+            " --min-hold, --permits, --read-lock or --write-lock"
         )
 
     async def noop() -> None: ...
@@ -306,7 +306,7 @@ def _build_periodic_job_runner(
         every=args.every,
         cron=args.cron,
         timezone=args.timezone,
-        grace=args.grace,
+        grace=args.misfire_grace,
         ttl=args.ttl,
         max_hold=args.max_hold,
     )
@@ -321,14 +321,18 @@ def _build_lock(client: LockClient, args: argparse.Namespace) -> Lock:
         "max_hold": args.max_hold,
         "on_lost": "raise",
     }
-    if args.min_hold is not None and (args.permits is not None or args.reader or args.writer):
-        raise ValueError("--min-hold cannot be combined with --permits, --reader or --writer")
+    if args.min_hold is not None and (
+        args.permits is not None or args.read_lock or args.write_lock
+    ):
+        raise ValueError(
+            "--min-hold cannot be combined with --permits, --read-lock or --write-lock"
+        )
     name = LiteralName(args.name)
     if args.permits is not None:
         return client.semaphore(name, permits=args.permits, **options)
-    if args.reader:
+    if args.read_lock:
         return client.reader(name, **options)
-    if args.writer:
+    if args.write_lock:
         return client.writer(name, **options)
     return client.lock(name, min_hold=args.min_hold, **options)
 

@@ -159,7 +159,7 @@ async def test_cli_ls_show_break_wait_and_run(
     assert "🔒" not in (await cli("ls", "a/*")).out
     (waiter,) = (await cli("show", "a", "--json")).json["queue"]
     assert 0 < waiter["waited"] < 30
-    assert 0 < waiter["alive_for"] <= 6
+    assert 0 < waiter["ttl_left"] <= 6
     assert (await cli("break", "a", "--yes")).code == 0
     assert await running.wait() == 7
     assert (await cli("wait", "a")).code == 0

@@ -229,8 +229,8 @@ async def test_replacement_of_every_sentinel_behind_stable_addresses(
         await wait_for_peers(sentinels[1], 3)
         await wait_for_peers(sentinels[2], 3)
         report = await cli("doctor", "--json", "--url", url)
-        seen = {finding["kind"]: finding["seen"] for finding in report.json["findings"]}
-        assert "know of 4 Sentinels, but the client lists 3" in seen["unlisted-sentinels"]
+        results = {finding["id"]: finding["result"] for finding in report.json["findings"]}
+        assert "know of 4 Sentinels, but the client lists 3" in results["unlisted-sentinels"]
 
         # The operator ignores the warning until the next Sentinel stops.
         sentinels[1].kill()

@@ -238,7 +238,7 @@ async def test_cli_lists_shows_and_breaks_foreign_holders(
     assert "42" in (await cli("ls", "--prefix", f"{PREFIX}orders/invoice ")).out
     assert "another library" in (await cli("show", "--prefix", PREFIX, NAME)).out
     report = json.loads((await cli("show", "--json", "--prefix", PREFIX, NAME)).out)
-    assert [entry["alive_for"] for entry in report["queue"]] == [None]
+    assert [entry["ttl_left"] for entry in report["queue"]] == [None]
 
     assert (await cli("break", "--yes", "--prefix", PREFIX, NAME)).code == 0
     assert await waiter

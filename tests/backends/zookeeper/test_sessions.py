@@ -499,7 +499,7 @@ async def test_doctor_reports_each_problem(
     url = harness.url.replace("//", f"//127.0.0.1:{_find_free_port()},")
     cli = CliRunner(capsys, monkeypatch, url)
     result = await cli("doctor", "--json")
-    kinds = {finding["kind"] for finding in result.json["findings"]}
+    kinds = {finding["id"] for finding in result.json["findings"]}
     assert kinds >= {"zookeeper-server-down", "zookeeper-few-servers", "zookeeper-no-user"}
     result = await cli("doctor", "--ttl", "60", "--json")
-    assert (result.code, result.json["findings"][0]["kind"]) == (2, "refused")
+    assert (result.code, result.json["findings"][0]["id"]) == (2, "refused")
