@@ -57,7 +57,7 @@ async def test_commands_print_the_documented_keys(
     await run("doctor")
     await run("show", "a", *(f"--url={url}" for url in nodes.urls[:3]))
     lease = await locks.lock("a", ttl=60, auto_extend=False).acquire()
-    async with queued_waiter(locks.lock("a")), locks.partition("group", ["item"], serve):
+    async with queued_waiter(locks.lock("a")), locks.partitioner("group", ["item"], serve):
         await asyncio.wait_for(is_serving.wait(), 30)
         await run("ls")
         await run("show", "a")
