@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from . import tokens
 from .backend import NOT_A_LOCK, SupportsResultCache, make_wrong_type_error, translate_errors
+from .errors import WrongLockTypeError
 from .records import HolderRecord, LockSnapshot, ResultRecord
 from .runtime import ClientRuntime
 
@@ -122,6 +123,12 @@ class LockInspector:
     async def break_lease(self, current_value: str) -> bool:
         """Remove the lease or cooldown that has this value. Return whether it still existed."""
         parsed = tokens.parse_lock_value(current_value)
+        if parsed is None and self._get_or_create_runtime().factory.plain_keys:
+            raise WrongLockTypeError(
+                f"Cannot break lock {self._name!r}: aiodlock did not write this key, so it may "
+                "hold application data. If it is another library's lock, delete it with DEL.",
+                name=self._name,
+            )
         # Identify a lease by its owner token, but a cooldown by the lock's whole value. All of a
         # client's cooldowns have the same owner token. If cooldowns were matched by that token, a
         # delayed request could end a later cooldown by mistake.

@@ -56,6 +56,17 @@ def validate_stable_name(name: object) -> str:
     return str(name) if type(name) is LiteralName else name
 
 
+def validate_plain_key(name: str, prefix: str) -> None:
+    """Check that a valid lock name can also be the lock's Redis key, as `plain_keys` requires."""
+    # Braces would put the lock and its helper keys in different hash slots. This rule also keeps a
+    # name from being one of aiodlock's own keys, which all contain braces, with one exception.
+    if "{" in name or "}" in name or name == f"{prefix}grace":
+        raise ValueError(
+            "With 'plain_keys', a lock name must not contain '{' or '}', and must not be the "
+            f"reserved key '{prefix}grace'; got {describe_value(name, 40)}"
+        )
+
+
 class LiteralName(str):
     """A lock name that is exempt from `warn_if_template`, such as a filled-in template."""
 

@@ -26,7 +26,7 @@ from .._core.lease import Lease, get_controller
 from .._core.lock import Lock
 from .._core.options import Backoff, ResolvedOptions
 from .._core.runtime import ClientRuntime
-from .._core.validation import to_seconds, validate_seconds, validate_stable_name
+from .._core.validation import to_seconds, validate_seconds
 from .signatures import adapt_to_take_lease
 from .standby import (
     COOLDOWN_TOLERANCE_S,
@@ -62,7 +62,7 @@ class Job:
         if max_hold is not None:
             options = options._replace(max_hold=max_hold + options.ttl)
         options, policy = options._replace(is_standby=True), RefusalCallbackPolicy(self._on_refused)
-        self.lock = Lock(get_runtime, validate_stable_name(name), options, policy)
+        self.lock = Lock(get_runtime, name, options, policy)
         self._work = adapt_to_take_lease(
             work, "run()", "one argument (the lease) or no arguments", 0
         )

@@ -58,8 +58,8 @@ class HelpFormatter(argparse.RawDescriptionHelpFormatter):
         return f"{', '.join(action.option_strings)} {value}"
 
 
-def add_common_options(parser: argparse.ArgumentParser) -> None:
-    """Add `--url`, `--prefix`, `-q` and `-v`."""
+def add_common_options(parser: argparse.ArgumentParser, *, takes_name: bool = False) -> None:
+    """Add `--url`, `--prefix`, `-q` and `-v`, and `--plain-keys` if the command takes a name."""
     group = parser.add_argument_group("connection and output options")
     group.add_argument(
         "--url",
@@ -78,6 +78,13 @@ def add_common_options(parser: argparse.ArgumentParser) -> None:
         metavar="PREFIX",
         help="prefix of the lock keys on the server (default: %(default)s)",
     )
+    parser.set_defaults(plain_keys=False)
+    if takes_name:
+        group.add_argument(
+            "--plain-keys",
+            action="store_true",
+            help="the lock's Redis key is exactly NAME, as with plain_keys=True",
+        )
     verbosity = group.add_mutually_exclusive_group()
     verbosity.add_argument("-q", "--quiet", action="store_true", help="suppress status messages")
     verbosity.add_argument("-v", "--verbose", action="store_true", help="log progress to stderr")
@@ -176,13 +183,14 @@ def create_client_from_args(args: argparse.Namespace, **options: Any) -> LockCli
             "cannot use 2 URLs: pass 1 URL for a single server, or 3 or more for a quorum",
             ExitCode.USAGE,
         )
+    options |= {"prefix": args.prefix, "plain_keys": args.plain_keys}
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         try:
             if len(urls) == 1:
-                client = LockClient.from_url(urls[0], prefix=args.prefix, **options)
+                client = LockClient.from_url(urls[0], **options)
             else:
-                client = LockClient.quorum(urls, prefix=args.prefix, **options)
+                client = LockClient.quorum(urls, **options)
         except (TypeError, ValueError) as error:
             raise CommandError(str(error), ExitCode.USAGE) from None
     for warning in caught:

@@ -38,7 +38,7 @@ from .._core.errors import (
 from .._core.lease import InnerBlock, Lease, get_controller
 from .._core.lock import Lock
 from .._core.policy import request_leases
-from .._core.validation import LiteralName, describe_value, to_seconds, validate_stable_name
+from .._core.validation import LiteralName, describe_value, to_seconds
 from .._recipes.signatures import get_signature
 from ..fencing import StaleFenceError
 from ._name_template import PathNameTemplate, make_validation_error
@@ -341,7 +341,7 @@ def _make_lease_dependency(
         _client: Annotated[LockClient, Depends(client_dependency)],
     ) -> Lock:
         try:
-            validate_stable_name(_name)
+            _client._validate_name(_name)  # noqa: SLF001
         except ValueError as error:
             problem = {"type": "value_error", "loc": ("lock",), "msg": str(error), "input": _name}
             raise make_validation_error(_connection, [problem]) from error

@@ -49,6 +49,7 @@ class ClientOptions(TypedDict, total=False):
     """The options of `LockClient`. See `aiodlock.LockClient`."""
 
     prefix: str
+    plain_keys: bool
     ttl: float | timedelta
     wait_timeout: float | timedelta | None
     request_timeout: float | timedelta

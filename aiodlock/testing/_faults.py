@@ -288,6 +288,7 @@ class _BorrowedFactory(BackendFactory):
     def __init__(self, factory: BackendFactory) -> None:
         self._factory = factory
         self.unsupported = factory.unsupported
+        self.plain_keys = factory.plain_keys
         self.connect_timeout = factory.connect_timeout
         self.connect_timeout_option = factory.connect_timeout_option
 

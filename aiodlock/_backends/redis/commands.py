@@ -91,6 +91,7 @@ class ClientContext:
     """The key prefix, encoded arguments and callbacks that all of a client's calls share.
 
     Args:
+        plain_keys: Whether the key of each lock is exactly its name.
         is_sharded: Whether the scripts should prefer sharded Pub/Sub for notifications.
         on_holder_seen: Called with the value of the lock key when an attempt to acquire the lock is
             refused.
@@ -105,6 +106,7 @@ class ClientContext:
         prefix: str,
         client_id: str,
         *,
+        plain_keys: bool,
         is_sharded: bool = False,
         on_holder_seen: Callable[[str], None] = noop,
         on_release: Callable[[int, str], None] = noop,
@@ -115,17 +117,20 @@ class ClientContext:
         self.packed_channel_prefix = pack_bulk(self.channel_prefix)
         self.packed_identity = self.packed_channel_prefix + pack_bulk(client_id)
         self._prefix = prefix
+        self._plain_keys = plain_keys
 
     def get_keys(self, name: str) -> LockKeys:
         # Pass `is_shared` positionally, as the other callers do. `lru_cache` would store a separate
         # entry for a call that passes it by keyword.
-        return _pack_keys(self._prefix, name, False)[0]
+        return _pack_keys(self._prefix, name, False, self._plain_keys)[0]
 
     def get_or_create_state(self, acquisition: Acquisition[AcquisitionState]) -> AcquisitionState:
         """Return the state of `acquisition`, creating it on first use."""
         state = acquisition.backend_state
         if state is None:
-            keys, packed = _pack_keys(self._prefix, acquisition.name, acquisition.is_shared)
+            keys, packed = _pack_keys(
+                self._prefix, acquisition.name, acquisition.is_shared, self._plain_keys
+            )
             state = acquisition.backend_state = AcquisitionState(
                 keys, packed + pack_bulk(acquisition.token)
             )
@@ -165,6 +170,10 @@ class AcquireCall(ScriptCall):
         self._ttl_ms = ttl_ms
         self._acquisition = acquisition
         self._context = context
+
+    def get_probe_key(self) -> str:
+        # The check deletes this key, so it must be under the prefix even with `plain_keys`.
+        return f"{self._state.keys.base}:probe"
 
     def encode_args(self, connection_id: int) -> tuple[int, bytes]:
         count = _BASE_ARG_COUNT + self._acquisition.is_shared
@@ -364,9 +373,9 @@ class ConfirmCall(SimpleScriptCall):
 
 # The result is cached because applications often acquire the same lock repeatedly.
 @functools.lru_cache(maxsize=1024)
-def _pack_keys(prefix: str, name: str, is_shared: bool) -> tuple[LockKeys, bytes]:
+def _pack_keys(prefix: str, name: str, is_shared: bool, plain_keys: bool) -> tuple[LockKeys, bytes]:
     """Return the lock's keys, and the RESP encoding of the key count followed by the keys."""
-    keys = build_keys(prefix, name)
+    keys = build_keys(prefix, name, plain_keys)
     script_keys = (*keys, keys.grants) if is_shared else keys
     return keys, pack_args(str(len(script_keys)), *script_keys)
 

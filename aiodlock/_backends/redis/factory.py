@@ -47,7 +47,17 @@ _LOOPBACK_ALIASES: Final = {"127.0.0.1": "localhost", "::1": "localhost"}
 _memory_servers: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
 
 
-class RedisFactory(BackendFactory):
+class _BaseRedisFactory(BackendFactory):
+    """The behavior that is the same for one Redis deployment and for Redlock."""
+
+    def enable_plain_keys(self) -> None:
+        reason = "'plain_keys' allows only exclusive locks; use a second client without that option"
+        shared_locks = dict.fromkeys((Feature.READ_WRITE, Feature.SEMAPHORE), reason)
+        self.unsupported = {**shared_locks, **self.unsupported}
+        self.plain_keys = True
+
+
+class RedisFactory(_BaseRedisFactory):
     """Creates backends for a single server, a Sentinel-managed primary or a cluster.
 
     Args:
@@ -137,6 +147,7 @@ class RedisFactory(BackendFactory):
             self.get_router_factory(request_timeout=request_timeout),
             server=self.server,
             prefix=prefix,
+            plain_keys=self.plain_keys,
             client_id=client_id,
             request_timeout=request_timeout,
         )
@@ -188,7 +199,7 @@ class RedisFactory(BackendFactory):
             await close_client(self.redis)
 
 
-class QuorumFactory(BackendFactory):
+class QuorumFactory(_BaseRedisFactory):
     """Creates Redlock backends for a set of independent servers."""
 
     unsupported: Mapping[Feature, str] = {
@@ -230,6 +241,7 @@ class QuorumFactory(BackendFactory):
             servers=[factory.server for factory in self._node_factories],
             fencing=self._fencing,
             prefix=prefix,
+            plain_keys=self.plain_keys,
             client_id=client_id,
             request_timeout=request_timeout,
         )

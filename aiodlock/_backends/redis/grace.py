@@ -126,7 +126,7 @@ class _RestoreCall(SimpleScriptCall):
 
     def __init__(self, acquisition: Acquisition[AcquisitionState], *args: str) -> None:
         self._state = state = acquisition.get_backend_state()
-        keys = [*state.keys, build_revoked_key(state.keys.lock, acquisition.token)]
+        keys = [*state.keys, build_revoked_key(state.keys, acquisition.token)]
         super().__init__(RESTORE, acquisition.name, keys, acquisition.token, *args)
         self._release_count = state.release_count
 
@@ -329,7 +329,7 @@ class GraceBackend(RedisBackend):
         self, name: str, token: str, *, is_shared: bool, timeout: float
     ) -> ReleaseResult:
         deadline = clock.now() + timeout
-        key = build_revoked_key(self.get_storage_key(name), token)
+        key = build_revoked_key(self._context.get_keys(name), token)
         ttl_ms = self._grace_ms + clock.to_milliseconds(timeout + _REVOKED_MARGIN_S)
         await self._executor.execute(
             SimpleScriptCall(REVOKE, name, [key], str(ttl_ms)), timeout, retry=True
@@ -405,7 +405,7 @@ class GraceBackend(RedisBackend):
     async def _fetch_status(
         self, acquisition: Acquisition[AcquisitionState], timeout: float, *, retry: bool = False
     ) -> _Status:
-        key = build_revoked_key(self.get_storage_key(acquisition.name), acquisition.token)
+        key = build_revoked_key(self._context.get_keys(acquisition.name), acquisition.token)
         call = SimpleScriptCall(STATUS, acquisition.name, [key])
         return _Status(*await self._executor.execute(call, timeout, retry=retry))
 

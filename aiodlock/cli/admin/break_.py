@@ -60,7 +60,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         help="break only the lease with this fencing token, as printed by `aiodlock show`",
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
-    add_common_options(parser)
+    add_common_options(parser, takes_name=True)
     parser.set_defaults(run=_run)
 
 
@@ -142,7 +142,7 @@ def _confirm(report: LockReport, args: argparse.Namespace, question: str) -> boo
 
 
 async def _fetch_report(args: argparse.Namespace) -> LockReport:
-    require_valid_name(args.name)
+    require_valid_name(args)
     async with open_admin_client(args) as admin:
         return replace(await admin.fetch_report(args.name), grace=await admin.fetch_grace())
 

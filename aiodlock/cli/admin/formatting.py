@@ -12,7 +12,7 @@ from typing import Any, Final, TypedDict
 from aiodlock._core import tokens
 from aiodlock._core.records import GraceStatus, HolderRecord, LockSnapshot
 from aiodlock._core.tokens import Access, is_ticket
-from aiodlock._core.validation import validate_name
+from aiodlock._core.validation import validate_name, validate_plain_key
 from aiodlock._recipes.partition.group import compute_quota, is_member, list_members_by_age
 from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.terminal import TableCell, escape_control_chars, format_duration, format_table
@@ -139,14 +139,16 @@ def print_json(value: dict[str, Any], *, indent: int | None = 2) -> None:
     print(json.dumps(value, indent=indent), flush=True)
 
 
-def require_valid_name(name: str) -> None:
-    """Check that `name` is a valid lock name.
+def require_valid_name(args: argparse.Namespace) -> None:
+    """Check that the command's NAME argument is a valid lock name.
 
     Raises:
         CommandError: The name is invalid.
     """
     try:
-        validate_name(name)
+        validate_name(args.name)
+        if args.plain_keys:
+            validate_plain_key(args.name, args.prefix)
     except ValueError as error:
         raise CommandError(str(error), ExitCode.USAGE) from None
 

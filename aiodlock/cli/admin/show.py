@@ -30,7 +30,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     )
     parser.add_argument("name", metavar="NAME", help="lock name")
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
-    add_common_options(parser)
+    add_common_options(parser, takes_name=True)
     parser.set_defaults(run=_run)
 
 
@@ -40,7 +40,7 @@ def _run(args: argparse.Namespace) -> int:
 
 
 async def _run_async(args: argparse.Namespace) -> int:
-    require_valid_name(args.name)
+    require_valid_name(args)
     async with open_admin_client(args) as admin:
         report = replace(await admin.fetch_report(args.name), grace=await admin.fetch_grace())
     if args.json:

@@ -100,7 +100,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     _add_wait_options(parser)
     _add_lease_options(parser)
     _add_lock_type_options(parser)
-    add_common_options(parser)
+    add_common_options(parser, takes_name=True)
     parser.set_defaults(run=_run)
 
 

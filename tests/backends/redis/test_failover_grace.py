@@ -354,7 +354,7 @@ async def test_holder_restores_its_lease_and_fencing_token(
         assert (lease.fencing_token, next_lease.fencing_token) == (ahead + 1, ahead + 2)
 
 
-@pytest.mark.parametrize("value", ["later:holder:1/8000000000000000", "foreign"])
+@pytest.mark.parametrize("value", [f"h:{0:032}:1/8000000000000000", "foreign"])
 async def test_restoring_never_overwrites_a_later_holder(
     holder: LockClient, server: Any, redis: Redis, value: str
 ) -> None:

@@ -107,7 +107,7 @@ class GraceRedisModel(SharedRedisModel):
         if stored == value:
             return [1]
         fencing_token = value.rpartition(b"/")[2]
-        stored_token = re.search(rb":\d+/(\d+)\Z", stored or b"")
+        stored_token = re.fullmatch(rb"[^:]+:[0-9a-fA-F]{32}:\d+/(\d+)", stored or b"")
         is_earlier_holder = stored_token is not None and int(stored_token[1]) < int(fencing_token)
         if self.exists(state.lock) and not is_earlier_holder:
             self.put(revoked, b"", term.grace_left_ms)

@@ -216,7 +216,7 @@ class ScriptExecutor:
         probe = self._probes.get(node)
         if probe is None:
             probe_call = _PermissionProbeCall(
-                _PROBE, call.name, [f"{call.key}:probe"], self._channel
+                _PROBE, call.name, [call.get_probe_key()], self._channel
             )
             self._probe_errors[node] = TransientError("request timed out")
             probe = self._background.start(
@@ -342,7 +342,8 @@ class ScriptExecutor:
             raise reply
         if isinstance(reply, ClusterDownError):
             self._router.report_node_failure(call.key)
-        raise translate_error(reply, call.name, call.key.removesuffix(":probe")) from reply
+        key = call.key.removesuffix(":probe") if call.script is _PROBE else call.key
+        raise translate_error(reply, call.name, key) from reply
 
 
 async def _execute_on_connection(

@@ -395,6 +395,10 @@ class ScriptCall:
         """Return the error for an unexpected reply, which a faulty proxy can cause."""
         return TransientError(f"unexpected reply to the {self.script.name} script: {reply!r:.60}")
 
+    def get_probe_key(self) -> str:
+        """Return an unused key in the lock's hash slot. Required if `acquires_lock` is true."""
+        raise NotImplementedError
+
     def to_single_key_call(self) -> ScriptCall | None:
         """Return an alternative call that uses only one key.
 
@@ -500,11 +504,16 @@ def translate_error(error: BaseException, name: str, key: str = "") -> LockError
             name=name,
         )
     if key and is_key_denied(error):
-        prefix = key.partition("{")[0]
+        rules = (
+            f"~{escape_glob(key)} for the lock's key, and a pattern for the keys under the prefix"
+            if key == name  # The client uses `plain_keys`.
+            else f"~{escape_glob(key)}* for the lock's keys and "
+            f"~{build_counter_pattern(key.partition('{')[0])} for the fencing counters, which all "
+            "locks share"
+        )
         return PermissionDeniedError(
             f"Redis denied access: {message.rstrip('.')}. To use lock {name!r}, grant the Redis "
-            f"user these ACL rules: ~{escape_glob(key)}* for the lock's keys and "
-            f"~{build_counter_pattern(prefix)} for the fencing counters, which all locks share.",
+            f"user these ACL rules: {rules}.",
             name=name,
         )
     if isinstance(error, ResponseError) and _SENTINEL_ERROR_PATTERN.search(message):

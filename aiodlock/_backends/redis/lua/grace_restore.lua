@@ -53,7 +53,8 @@ end
 -- holder, which has a smaller fencing token. Overwrite the key in that case, but not if it belongs
 -- to a later holder or to another application.
 local fencing_str = string.match(lease_value, '%d+$')
-local stored_fencing_str = type(value) == 'string' and string.match(value, ':%d+/(%d+)$')
+local value_pattern = '^[^:]+:' .. string.rep('%x', 32) .. ':%d+/(%d+)$'
+local stored_fencing_str = type(value) == 'string' and string.match(value, value_pattern)
 if value and not (stored_fencing_str and tonumber(stored_fencing_str) < tonumber(fencing_str)) then
   -- When the client receives {0}, it reports the lease as lost. Another restore request may still
   -- be in transit, so mark the lease as revoked to keep that request from succeeding.

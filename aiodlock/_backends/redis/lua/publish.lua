@@ -14,7 +14,9 @@ local function publish(prefix, waiter)
   local client_id = string.match(waiter, '^[^:]*:([^:]*)')
   if string.sub(prefix, -2) == '{}' then
     prefix = string.sub(prefix, 1, -3)
-    local shard_channel = prefix .. string.match(lock_key, '{[^}]*}') .. client_id
+    -- With the `plain_keys` option, the key has no braces, and all of it determines the hash slot.
+    local hash_tag = string.match(lock_key, '{[^}]*}') or '{' .. lock_key .. '}'
+    local shard_channel = prefix .. hash_tag .. client_id
     local receivers = redis.pcall('SPUBLISH', shard_channel, waiter)
     -- If no one received the message, fall back to PUBLISH. The waiter's client may not have
     -- subscribed to the shard channel on this node yet, for example just after a failover.

@@ -64,7 +64,7 @@ from ..commands import (
 from ..connection.protocol import copy_error, decode_optional_text
 from ..connection.router import ConnectionRouter
 from ..inspection import InspectCall, RedisServer, describe_node_status, merge_snapshots, scan_names
-from ..keys import build_channel, build_keys
+from ..keys import build_channel
 from .contender import QuorumContender
 from .node import QuorumNode, is_caused_by_error_reply
 from .voting import VotingRound
@@ -109,6 +109,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         fencing: bool,
         servers: Sequence[RedisServer],
         prefix: str,
+        plain_keys: bool,
         client_id: str,
         request_timeout: float,
     ) -> None:
@@ -117,7 +118,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         self._servers = servers
         self._prefix = prefix
         self._request_timeout = request_timeout
-        self._context = ClientContext(prefix, client_id)
+        self._context = ClientContext(prefix, client_id, plain_keys=plain_keys)
         channel = build_channel(prefix, client_id)
         self._nodes = [
             QuorumNode(
@@ -383,7 +384,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         """Do nothing, because a quorum has no queue."""
 
     def get_storage_key(self, name: str) -> str:
-        return build_keys(self._prefix, name).lock
+        return self._context.get_keys(name).lock
 
     async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:
         nodes = zip(self._servers, self._nodes, strict=True)
