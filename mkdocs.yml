@@ -88,7 +88,6 @@ nav:
       - Examples: examples/index.md
       - Migration from redis-py: getting-started/redis-py-migration.md
       - Migration from Redisson: getting-started/redisson-migration.md
-      - Migration from other libraries: getting-started/other-libraries.md
   - Primitives:
       - Lock: primitives/lock.md
       - Lease renewal: primitives/lease-renewal.md

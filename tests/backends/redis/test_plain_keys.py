@@ -18,6 +18,7 @@ from aiodlock import (
     Lease,
     LeaseLostError,
     LockClient,
+    LockError,
     LockTimeoutError,
     PermissionDeniedError,
     UnsupportedFeatureError,
@@ -32,6 +33,7 @@ from tests.conftest import MakeClient
 from tests.integrations.fastapi_apps import asgi_client, create_app
 from tests.support.cli_runner import CliRunner
 from tests.support.internals import _clock, _keys
+from tests.support.processes.base import run_python
 from tests.support.servers.quorum import QuorumNodes
 from tests.support.servers.redis import MINIMAL_PERMISSIONS, SERVICE, create_acl_user
 from tests.support.timing import approx_s, assert_elapsed
@@ -98,7 +100,7 @@ async def test_name_that_cannot_be_a_key_is_rejected(
 ) -> None:
     async def work() -> None: ...
 
-    ticket = await (await locks.lock(name).acquire()).hand_over()
+    ticket = await (await locks.lock(name).acquire()).hand_over(within=5)
     for call in (
         lambda: plain.lock(name),
         lambda: plain.multi_lock("a", name),
@@ -291,7 +293,7 @@ async def test_data_that_replaces_a_lease_is_left_alone(
     server.replication_id = 1
     locks = make_client(plain_keys=True, failover_grace=GRACE_S)
     await end_grace_period(locks, redis)
-    lease = await locks.lock("a", min_hold=60 if ending == "cooldown" else None).acquire()
+    lease = await locks.lock("a", min_hold=GRACE_S if ending == "cooldown" else None).acquire()
     waiting = asyncio.ensure_future(locks.lock("a").acquire(wait_timeout=5))
     await asyncio.sleep(0.1)
     is_intact = await write_data(redis, kind)
@@ -299,10 +301,10 @@ async def test_data_that_replaces_a_lease_is_left_alone(
         server.replication_id += 1
     if ending in ("extend", "hand_over", "restore"):
         with pytest.raises(LeaseLostError):
-            await (lease.hand_over() if ending == "hand_over" else lease.extend())
+            await (lease.hand_over(within=5) if ending == "hand_over" else lease.extend())
     assert await lease.release() is False
-    (outcome,) = await asyncio.gather(waiting, return_exceptions=True)
-    assert isinstance(outcome, Exception)
+    with pytest.raises(LockError):
+        await waiting
     assert await is_intact()
 
 
@@ -372,7 +374,7 @@ async def test_fencing_tokens_increase_across_a_foreign_holder(
 async def test_recipes_hold_the_plain_key(plain: LockClient, redis: Redis) -> None:
     async with plain.multi_lock("a", "b"), plain.election("c"):
         async with plain.lock("d", reentrant=True), plain.lock("d", reentrant=True):
-            ticket = await (await plain.lock("e").acquire()).hand_over()
+            ticket = await (await plain.lock("e").acquire()).hand_over(within=5)
             async with plain.adopt(ticket):
                 assert await list_keys_outside_prefix(redis) == ["a", "b", "c", "d", "e"]
     assert await list_keys_outside_prefix(redis) == []
@@ -430,13 +432,14 @@ async def test_testing_helpers_use_plain_keys() -> None:
 
 
 @pytest.mark.realtime
-async def test_commands_accept_plain_keys(plain: LockClient, cli: CliRunner) -> None:
+async def test_commands_accept_plain_keys(server: LockServer, plain: LockClient, cli: CliRunner) -> None:
     lease = await plain.lock("a", ttl=600).acquire()
     run = ("run", "--plain-keys", "--wait", "0", "a", "--", sys.executable, "-c", "")
     shown = (await cli("show", "--plain-keys", "--json", "a")).json
     assert (shown["key"], shown["holders"][0]["fencing_token"]) == ("a", lease.fencing_token)
     assert (await cli("wait", "--plain-keys", "--wait", "0", "a")).code == 75
-    assert (await cli(*run)).code == 75
+    code, *_ = await asyncio.to_thread(run_python, "-m", "aiodlock", *run, AIODLOCK_URL=server.url)
+    assert code == 75
     assert (await cli("break", "--plain-keys", "--yes", "a")).code == 0
     assert await lease.release() is False
     for command in ("show", "wait", "break"):
