@@ -172,8 +172,12 @@ async def test_redlock_and_foreign_majority_exclude_each_other(nodes: QuorumNode
         assert await locks.lock("a").try_acquire() is None
         with pytest.raises(WrongLockTypeError):
             await locks.lock("a").break_lock()
+        waiting = asyncio.ensure_future(locks.lock("a", ttl=1).acquire())
+        await asyncio.sleep(10)
         await nodes.delete("a", 2)
-        async with locks.lock("a", ttl=1) as lease:
+        released_at = time.monotonic()
+        async with await waiting as lease:
+            assert_elapsed(released_at, up_to=Backoff().maximum)
             await asyncio.sleep(5)
             value = f"{lease.owner_token}/{lease.fencing_token}"
             assert await nodes.get_values("a") == ["foreign"] * 2 + [value] * 3
@@ -214,8 +218,10 @@ async def test_waiter_notices_a_foreign_release_at_its_next_poll(
     await asyncio.sleep(1)
     # Each poll renews the waiter's queue entry.
     entries = await redis.zrange("aiodlock:{a}:alive", 0, 0, withscores=True)
-    while await redis.zrange("aiodlock:{a}:alive", 0, 0, withscores=True) == entries:
+    for _ in range(2100):
         await asyncio.sleep(0.001)
+        if await redis.zrange("aiodlock:{a}:alive", 0, 0, withscores=True) != entries:
+            break
     await foreign.release()
     released_at = time.monotonic()
     async with await waiting:
@@ -372,11 +378,15 @@ async def test_fencing_tokens_increase_across_a_foreign_holder(
 
 
 async def test_recipes_hold_the_plain_key(plain: LockClient, redis: Redis) -> None:
-    async with plain.multi_lock("a", "b"), plain.election("c"):
-        async with plain.lock("d", reentrant=True), plain.lock("d", reentrant=True):
-            ticket = await (await plain.lock("e").acquire()).hand_over(within=5)
-            async with plain.adopt(ticket):
-                assert await list_keys_outside_prefix(redis) == ["a", "b", "c", "d", "e"]
+    ticket = await (await plain.lock("e").acquire()).hand_over(within=5)
+    async with (
+        plain.multi_lock("a", "b"),
+        plain.election("c"),
+        plain.lock("d", reentrant=True),
+        plain.lock("d", reentrant=True),
+        plain.adopt(ticket),
+    ):
+        assert await list_keys_outside_prefix(redis) == ["a", "b", "c", "d", "e"]
     assert await list_keys_outside_prefix(redis) == []
 
 
@@ -432,7 +442,9 @@ async def test_testing_helpers_use_plain_keys() -> None:
 
 
 @pytest.mark.realtime
-async def test_commands_accept_plain_keys(server: LockServer, plain: LockClient, cli: CliRunner) -> None:
+async def test_commands_accept_plain_keys(
+    server: LockServer, plain: LockClient, cli: CliRunner
+) -> None:
     lease = await plain.lock("a", ttl=600).acquire()
     run = ("run", "--plain-keys", "--wait", "0", "a", "--", sys.executable, "-c", "")
     shown = (await cli("show", "--plain-keys", "--json", "a")).json

@@ -33,7 +33,7 @@ _POLL_S: Final = 0.005
 
 
 def connect(url: str, module: Any = redis) -> Any:
-    """Return a client from `redis` or `redis.asyncio` for a `redis://` or `redis+cluster://` URL."""
+    """Return a `redis` or `redis.asyncio` client for a `redis://` or `redis+cluster://` URL."""
     client_class = module.RedisCluster if "+cluster" in url else module.Redis
     return client_class.from_url(url.replace("+cluster", ""))
 
