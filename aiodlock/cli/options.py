@@ -9,7 +9,7 @@ import os
 import re
 import sys
 import warnings
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aiodlock import (
     LockClient,
@@ -169,10 +169,10 @@ def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379
     return urls
 
 
-def create_client_from_args(args: argparse.Namespace, **options: Any) -> LockClient:
+def create_client_from_args(
+    args: argparse.Namespace, *, failover_grace: float | None
+) -> LockClient:
     """Return a client for a single server, or a Redlock client if there are several URLs.
-
-    `options` are passed to `LockClient`.
 
     Raises:
         CommandError: A URL or an option is invalid.
@@ -183,12 +183,14 @@ def create_client_from_args(args: argparse.Namespace, **options: Any) -> LockCli
             "cannot use 2 URLs: pass 1 URL for a single server, or 3 or more for a quorum",
             ExitCode.USAGE,
         )
-    options |= {"prefix": args.prefix, "plain_keys": args.plain_keys}
+    if len(urls) > 1 and failover_grace is not None:
+        raise CommandError("--failover-grace is not supported with Redlock", ExitCode.USAGE)
+    options = {"prefix": args.prefix, "plain_keys": args.plain_keys}
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         try:
             if len(urls) == 1:
-                client = LockClient.from_url(urls[0], **options)
+                client = LockClient.from_url(urls[0], failover_grace=failover_grace, **options)
             else:
                 client = LockClient.redlock(urls, **options)
         except (TypeError, ValueError) as error:
