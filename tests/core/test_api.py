@@ -91,8 +91,8 @@ JOB_OPTIONS = (
 )
 LOGIN_OPTIONS = "password=None, credential_provider=None"
 CLIENT_OPTIONS = (
-    "prefix='aiodlock:', ttl=None, wait_timeout=None, request_timeout=2.0, label=None, "
-    "observer=None"
+    "prefix='aiodlock:', plain_keys=False, ttl=None, wait_timeout=None, request_timeout=2.0, "
+    "label=None, observer=None"
 )
 
 

@@ -340,7 +340,7 @@ async def test_lock_takes_no_additional_request(holder: LockClient, proxy: Chaos
 # Restoring leases
 
 
-@pytest.mark.parametrize("stale_value", [None, "earlier:holder:1/5"])
+@pytest.mark.parametrize("stale_value", [None, f"h:{0:032}:1/5"])
 async def test_holder_restores_its_lease_and_fencing_token(
     holder: LockClient, rival: LockClient, server: Any, redis: Redis, stale_value: str | None
 ) -> None:

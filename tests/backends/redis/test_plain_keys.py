@@ -61,7 +61,7 @@ def no_jitter(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_clock, "apply_jitter", lambda delay_s, _: delay_s)
 
 
-async def write_data(redis: Redis, kind: str) -> Callable[[], Awaitable[bool]]:
+async def write_data(redis: Any, kind: str) -> Callable[[], Awaitable[bool]]:
     """Replace the key `a` with application data. Return a check that the data is unchanged."""
 
     async def read() -> object:
