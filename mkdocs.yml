@@ -92,7 +92,6 @@ nav:
           - Benchmarks: benchmarks.md
           - Migration from redis-py: getting-started/redis-py-migration.md
           - Migration from Redisson: getting-started/redisson-migration.md
-      - Migration from other libraries: getting-started/other-libraries.md
       # Shortcuts to pages of the Guides tab, so that they are one click from the home page.
       # Without the `#`, those pages would appear under this tab instead.
       - Frameworks:
