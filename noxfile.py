@@ -199,9 +199,9 @@ def release(session: nox.Session) -> None:
 
 @nox.session(python=PYTHONS[0], default=False)
 def bench(session: nox.Session) -> None:
-    """Run the benchmarks. Arguments after `--` are passed to them (default: `--quick`)."""
+    """Run the benchmarks. Arguments after `--` are passed to them (default: one round)."""
     session.install("-e", ".", "--group", "deep", "--group", "bench")
-    session.run("python", "-m", "benchmarks", *(session.posargs or ["--quick"]))
+    session.run("python", "-m", "benchmarks", *(session.posargs or ["--rounds=1"]))
 
 
 @nox.session(python=PYTHONS[1])

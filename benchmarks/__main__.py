@@ -11,9 +11,7 @@ from pathlib import Path
 from .harness.results import BenchmarkResults
 from .harness.runner import BenchmarkPlan, install_isolated_peers, run_benchmarks
 from .report.markdown import render_report, update_page
-from .scenarios import SCENARIOS, select_scenarios
-
-DEFAULT_ROUNDS = 5
+from .scenarios import ROUNDS, SCENARIOS, select_scenarios
 
 
 def main(argv: list[str]) -> None:
@@ -55,14 +53,7 @@ def _run_measure_command(argv: list[str]) -> None:
         help=f"scenarios to run, by name or by the prefix before a dash: {names}",
     )
     parser.add_argument("--clients", nargs="+", metavar="CLIENT", help="measure only these clients")
-    parser.add_argument(
-        "--rounds",
-        type=int,
-        help=f"number of rounds (default: {DEFAULT_ROUNDS}, or 1 with --quick)",
-    )
-    parser.add_argument(
-        "--quick", action="store_true", help="use fewer clients and shorter windows"
-    )
+    parser.add_argument("--rounds", type=int, default=ROUNDS, help="default: %(default)s")
     parser.add_argument("--out", type=Path, help="save the results to this JSON file")
     parser.add_argument(
         "--plots", type=Path, metavar="DIR", help="write the chart to this directory"
@@ -75,8 +66,7 @@ def _run_measure_command(argv: list[str]) -> None:
         parser.error(str(error))
     plan = BenchmarkPlan(
         scenarios=scenarios,
-        rounds=options.rounds or (1 if options.quick else DEFAULT_ROUNDS),
-        is_quick=options.quick,
+        rounds=options.rounds,
         client_filter=frozenset(options.clients) if options.clients else None,
     )
     install_isolated_peers(_log_progress)

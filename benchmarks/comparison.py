@@ -26,13 +26,11 @@ from .adapters import CLIENTS
 from .adapters.base import LockAdapter, LockHandle, WorkerConfig
 from .harness import environment
 from .harness.runner import get_server_version
-from .report.markdown import format_table, get_library_label
+from .report.markdown import format_table, get_library_label, replace_sections
 
 DOCS_DIR: Final = Path(__file__).parents[1] / "docs"
 PAGE_PATH: Final = DOCS_DIR / "concepts" / "comparison.md"
 RESULTS_PATH: Final = DOCS_DIR / "benchmarks" / "comparison.json"
-BEGIN_MARKER: Final = "<!-- comparison: python -m benchmarks.comparison page -->"
-END_MARKER: Final = "<!-- end of comparison -->"
 SUBPROCESS_TIMEOUT_S: Final = 300.0
 ASYNC_CLIENTS: Final = (
     *("aiodlock", "redis-py", "fifo", "pottery", "coredis", "redis-lock-py"),
@@ -231,15 +229,8 @@ def main(argv: list[str]) -> None:
     elif options.command == "run":
         RESULTS_PATH.write_text(json.dumps(_run_all_trials(), indent=1) + "\n")
     else:
-        PAGE_PATH.write_text(render_page(PAGE_PATH.read_text()))
-
-
-def render_page(page: str) -> str:
-    """Return `page` with its table regenerated from the saved results."""
-    before, begin, rest = page.partition(BEGIN_MARKER)
-    _, end, after = rest.partition(END_MARKER)
-    rendered = render_table(json.loads(RESULTS_PATH.read_text()))
-    return f"{before}{begin}\n\n{rendered}\n\n{end}{after}"
+        table = render_table(json.loads(RESULTS_PATH.read_text()))
+        replace_sections(PAGE_PATH, {"comparison": table})
 
 
 def render_table(results: Mapping[str, Any]) -> str:

@@ -12,7 +12,6 @@ import dataclasses
 import itertools
 import json
 import os
-import re
 import statistics
 import sys
 import time
@@ -28,12 +27,12 @@ from tests.support.proxy import ChaosProxy
 from tests.support.servers.redis import HOST, SERVICE, SentinelServer, execute_command, get_info
 
 from .failover_worker import CLIENTS, GRACE, Hold, WorkerSettings
+from .report.markdown import replace_sections
 
 _DOWN_AFTER_MS: Final = 2000
 _REPLICA_LAG_S: Final = 1.5
 _PARTITION_AFTER_FAILOVER_S: Final = 4.0
 _STEP_TIMEOUT_S: Final = 120.0
-_TABLE_PATTERN: Final = re.compile(r"(<!-- failover table -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
 class Outcome(NamedTuple):
@@ -336,12 +335,11 @@ def main() -> int:
     table = format_table(results)
     table += (
         f"\nThe TTL and `failover_grace` were {options.ttl:g} s. The machine had {os.cpu_count()} "
-        f"cores and a load average of {os.getloadavg()[1]:.0f}.\n"
+        f"cores and a load average of {os.getloadavg()[1]:.1f}."
     )
     print(table)  # noqa: T201
     if options.page:
-        page = options.page.read_text("utf-8")
-        options.page.write_text(_TABLE_PATTERN.sub(rf"\1\n{table}\n\2", page), "utf-8")
+        replace_sections(options.page, {"failover": table})
     return int(any(sum(outcomes[GRACE].overlaps) for outcomes in results.values()))
 
 

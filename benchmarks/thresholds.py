@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from .harness.results import BenchmarkResults, MetricSummary, compute_ratios
-from .scenarios import AIODLOCK_QUORUM_CLIENTS, QUORUM_PEERS, SCENARIOS
+from .scenarios import AIODLOCK_QUORUM_CLIENTS, HANDOFF_PEERS, QUORUM_PEERS
 
 MET: Final = "met"
 WITHIN_SPREAD: Final = "met in some rounds"
@@ -131,37 +131,8 @@ def _require_zero_on_quorums(scenario: str, *metrics: str) -> tuple[Threshold, .
     )
 
 
-def _make_quorum_thresholds(scenario: str, *, limit: float | None = None) -> tuple[Threshold, ...]:
-    """Create the thresholds for a scenario in which a single task uses Redlock."""
-    unfenced, fenced = AIODLOCK_QUORUM_CLIENTS
-    return (
-        Threshold(
-            scenario, "cycle_ms", QUORUM_PEERS, limit=limit, target=MAX_PEER_RATIO, client=unfenced
-        ),
-        Threshold(scenario, "cycle_ms", "baseline-quorum", target=1.2, client=unfenced),
-        Threshold(scenario, "client_cpu_us", QUORUM_PEERS, target=MAX_PEER_RATIO, client=unfenced),
-        Threshold(scenario, "cycle_ms", unfenced, limit=2, client=fenced),
-        *_require_zero_on_quorums(scenario, "errors"),
-    )
-
-
-def _make_fault_thresholds(scenario: str) -> tuple[Threshold, ...]:
-    """Create the thresholds that compare Redlock cycles before and after one server fails."""
-    return (
-        *(
-            Threshold(scenario, "cycle_ratio", limit=MAX_FAULT_SLOWDOWN, client=client)
-            for client in AIODLOCK_QUORUM_CLIENTS
-        ),
-        *_require_zero_on_quorums(scenario, "errors"),
-    )
-
-
 MAX_PEER_RATIO: Final = 0.8
 """Maximum time or CPU cost of a Redlock cycle, as a fraction of the best other Python library's."""
-MAX_FAULT_SLOWDOWN: Final = 1.3
-"""Maximum cycle time with one faulty server, as a multiple of the time with no faulty server."""
-HANDOFF_PEERS: Final = ("redis-py", "fifo", "python-redis-lock")
-"""The other libraries with the fastest hand-offs."""
 HEARTBEATS_PER_S: Final = 0.5
 """Requests per second that a waiter sends to stay queued, if the TTL is at least 6 seconds."""
 
@@ -177,18 +148,11 @@ THRESHOLDS: Final = (
     Threshold("cycle-100", "connections", limit=2, is_count=True),
     *_require_zero("cycle-100", "errors"),
     *(
-        Threshold(scenario, metric, "aiodlock", limit=limit, client=client)
+        Threshold("cycle-100", metric, "aiodlock", limit=limit, client=client)
         for client in ("failover-grace", "max-stall")
-        for scenario in ("cycle-1", "cycle-100")
         for metric, limit in (("client_cpu_us", 1.1), ("evalsha", 1.01))
     ),
-    Threshold(
-        "cycle-1000", "cycles_per_s", "baseline-scripts", limit=0.4, target=0.5, at_least=True
-    ),
-    Threshold("cycle-1000", "connections", limit=2, is_count=True),
-    *_require_zero("cycle-1000", "errors"),
     Threshold("handoff-100", "handoff_median_ms", HANDOFF_PEERS, limit=1),
-    Threshold("handoff-100", "handoff_median_ms", "baseline-scripts", target=1.1),
     # Hand-off latency should stay nearly constant from 2 to 100 waiters.
     Threshold(
         "handoff-100", "handoff_median_ms", "aiodlock", reference_scenario="handoff-2", limit=1.5
@@ -198,7 +162,6 @@ THRESHOLDS: Final = (
     Threshold("handoff-100", "jain", limit=0.99, at_least=True, is_count=True),
     *_require_zero("handoff-100", "errors", "overlaps"),
     Threshold("processes", "handoff_median_ms", HANDOFF_PEERS, limit=1),
-    Threshold("processes", "handoff_median_ms", "baseline-scripts", target=1.2),
     Threshold("processes", "jain", limit=0.98, at_least=True, is_count=True),
     *_require_zero("processes", "errors", "overlaps"),
     Threshold("threads-1", "client_cpu_us", "redis-py-sync", limit=2, client="aiodlock-sync"),
@@ -208,26 +171,15 @@ THRESHOLDS: Final = (
     Threshold("threads-8", "longest_wait_ms", "redis-py-sync", limit=0.1, client="aiodlock-sync"),
     *_require_zero("threads-8", "errors", "overlaps", client="aiodlock-sync"),
     Threshold("idle-100", "sent_per_s", limit=0.6, target=HEARTBEATS_PER_S / 100, is_count=True),
-    Threshold("idle-1000", "sent_per_s", limit=0.6, target=HEARTBEATS_PER_S / 1000, is_count=True),
-    Threshold("idle-1000", "connections", limit=2, is_count=True),
-    *_require_zero("idle-1000", "errors", "overlaps"),
-    Threshold("leases-10000", "client_cpu_s_per_s", "baseline-scripts", limit=1.4),
+    *_require_zero("idle-100", "errors", "overlaps"),
     Threshold("leases-10000", "client_cpu_s_per_s", target=0.35),
     Threshold("leases-10000", "lag_max_ms", limit=100, target=50),
     Threshold("leases-10000", "lag_max_no_gc_ms", limit=50),
     Threshold("leases-10000", "resident_kb", target=2.5),
     *_require_zero("leases-10000", "errors", "lost"),
-    Threshold("client-memory", "traced_kb", limit=8, target=2),
-    *_make_quorum_thresholds("quorum-3"),
-    *_make_quorum_thresholds("quorum-5", limit=MAX_PEER_RATIO),
-    Threshold("quorum-tasks", "client_cpu_us", QUORUM_PEERS, limit=MAX_PEER_RATIO, client="quorum"),
-    Threshold("quorum-tasks", "connections", limit=2, is_count=True, client="quorum"),
-    *_require_zero_on_quorums("quorum-tasks", "errors"),
+    Threshold("quorum-5", "cycle_ms", QUORUM_PEERS, limit=MAX_PEER_RATIO, client="quorum"),
+    Threshold("quorum-5", "client_cpu_us", QUORUM_PEERS, target=MAX_PEER_RATIO, client="quorum"),
+    Threshold("quorum-5", "cycle_ms", "quorum", limit=2, client="quorum-fenced"),
+    *_require_zero_on_quorums("quorum-5", "errors"),
     *_require_zero_on_quorums("quorum-contended", "errors", "overlaps"),
-    *(
-        threshold
-        for scenario in SCENARIOS
-        if scenario.fault
-        for threshold in _make_fault_thresholds(scenario.name)
-    ),
 )

@@ -8,12 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import importlib
 import os
 import resource
 import sys
-from collections.abc import Callable
-from typing import Any
 
 from .adapters import CLIENTS, WorkerConfig
 from .harness.worker_process import ParentChannel
@@ -47,10 +44,7 @@ def main(config_json: str) -> None:
     """Run the workload described by `config_json`, then exit the process."""
     config = WorkerConfig.from_json(config_json)
     raise_open_file_limit()
-    loop_factory: Callable[[], Any] | None = None
-    if CLIENTS[config.client].uvloop:
-        loop_factory = importlib.import_module("uvloop").new_event_loop
-    with asyncio.Runner(loop_factory=loop_factory) as runner:
+    with asyncio.Runner() as runner:
         runner.run(run_workload(config))
         sys.stdout.flush()
         os._exit(0)  # Skip normal shutdown, because a library's threads may block indefinitely.

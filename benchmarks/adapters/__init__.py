@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from .base import CommandProfile, LockAdapter, LockHandle, WorkerConfig
-from .registry import CLIENTS, EXCLUDED_PEERS, AdapterSpec
+from .registry import CLIENTS, AdapterSpec
 
 __all__ = [
     "CLIENTS",
-    "EXCLUDED_PEERS",
     "AdapterSpec",
     "CommandProfile",
     "LockAdapter",

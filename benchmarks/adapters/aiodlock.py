@@ -9,8 +9,6 @@ from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.cluster import ClusterNode
 
 from aiodlock import Lease, LockClient, ServerUnreachableError
-
-# Import the module, because `aiodlock_reference` may run an older commit that lacks some functions.
 from aiodlock._backends.redis import keys
 
 from .base import LockHandle, WorkerConfig
@@ -81,22 +79,3 @@ class QuorumAdapter(AiodlockAdapter):
     async def open(self, config: WorkerConfig) -> None:
         self._cluster = None
         self._locks = LockClient.quorum(config.urls, fencing=self._fencing)
-
-
-class SharedLockAdapter(AiodlockAdapter):
-    """Uses a read lock, write lock or semaphore. If `name` is given, all tasks share that lock."""
-
-    def __init__(self, lock_type: str, name: str | None = None, **options: int) -> None:
-        self._lock_type, self._name, self._options = lock_type, name, options
-
-    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
-        lock = getattr(self._locks, self._lock_type)(self._name or name, ttl=ttl_s, **self._options)
-        return LockHandle(lock.acquire, Lease.release)
-
-
-class ContextManagerAdapter(AiodlockAdapter):
-    """Uses `async with lock`."""
-
-    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
-        lock = self._locks.lock(name, ttl=ttl_s)
-        return LockHandle(lock.__aenter__, lambda _lease: lock.__aexit__(None, None, None))

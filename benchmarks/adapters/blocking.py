@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from redis import Redis
 
-from aiodlock._backends.redis.keys import build_keys
 from aiodlock.sync import Lease, LockClient
 
-from .aiodlock import PREFIX
 from .base import BaseAdapter, LockHandle, WorkerConfig
 
 
@@ -17,7 +15,7 @@ class AiodlockSyncAdapter(BaseAdapter):
     is_blocking = True
 
     async def open(self, config: WorkerConfig) -> None:
-        self._locks = LockClient.from_url(config.url, prefix=PREFIX)
+        self._locks = LockClient.from_url(config.url)
 
     def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         lock = self._locks.lock(name, ttl=ttl_s)
@@ -29,9 +27,6 @@ class AiodlockSyncAdapter(BaseAdapter):
             lease.release()
 
         return LockHandle(acquire, release)
-
-    def get_storage_key(self, name: str) -> str:
-        return build_keys(PREFIX, name).lock
 
     async def aclose(self) -> None:
         self._locks.close()

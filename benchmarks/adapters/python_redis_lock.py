@@ -5,29 +5,24 @@ from __future__ import annotations
 from redis import Redis
 from redis_lock import Lock
 
-from .base import LockHandle, WorkerConfig
+from .base import BaseAdapter, LockHandle, WorkerConfig
 
 SPARE_CONNECTIONS = 10
 
 
-class PythonRedisLockAdapter:
-    """Uses `Lock(redis, name, expire=ttl)`, with one thread in place of each task.
-
-    Auto-renewal starts a thread per lock, so only the workloads that hold leases enable it,
-    unless `always_renew` is true.
-    """
+class PythonRedisLockAdapter(BaseAdapter):
+    """Uses `Lock(redis, name, expire=ttl)`, with one thread in place of each task."""
 
     is_blocking = True
 
-    def __init__(self, *, always_renew: bool = False) -> None:
-        self._auto_renewal = always_renew
+    def __init__(self, *, auto_renewal: bool = False) -> None:
+        self._auto_renewal = auto_renewal
 
     async def open(self, config: WorkerConfig) -> None:
         # Waiters block in BLPOP for up to one TTL, longer than redis-py's default 5 s timeout.
         self._redis = Redis.from_url(
             config.url, max_connections=config.tasks + SPARE_CONNECTIONS, socket_timeout=None
         )
-        self._auto_renewal |= config.workload in ("held_leases", "client_memory")
 
     def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         lock = Lock(self._redis, name, expire=int(ttl_s), auto_renewal=self._auto_renewal)
@@ -40,12 +35,6 @@ class PythonRedisLockAdapter:
             lock.release()
 
         return LockHandle(acquire, release)
-
-    def get_storage_key(self, name: str) -> str:
-        return f"lock:{name}"
-
-    def is_held(self, lease: object) -> bool:
-        return True
 
     async def aclose(self) -> None:
         self._redis.close()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from redis_fifo_lock import FifoLock
 
 from .base import LockHandle, RedisPyAdapter
@@ -20,6 +18,3 @@ class RedisFifoLockAdapter(RedisPyAdapter):
 
     def get_storage_key(self, name: str) -> str:
         return f"{{{name}}}:h"
-
-    def is_held(self, lease: Any) -> bool:
-        return not lease.lost.is_set()

@@ -1,11 +1,10 @@
-"""Registry of the benchmark clients, with their options and unsupported workloads."""
+"""Registry of the benchmark clients and their options."""
 
 from __future__ import annotations
 
 import importlib
 import importlib.metadata
 import importlib.util
-import os
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -23,7 +22,6 @@ class AdapterSpec:
         module: The module in this package that defines `class_name`, or a Node.js script.
         requirement: The distribution name and import name of an optional dependency.
         isolation: The library's separate installation, if it cannot share the environment.
-        unsupported: The workloads that the library cannot run, each with a reason.
     """
 
     label: str
@@ -32,8 +30,6 @@ class AdapterSpec:
     options: Mapping[str, Any] = field(default_factory=dict)
     requirement: tuple[str, str] | None = None
     isolation: isolated_install.IsolatedInstall | None = None
-    uvloop: bool = False
-    unsupported: Mapping[str, str] = field(default_factory=dict)
     profile: CommandProfile = field(default_factory=CommandProfile)
 
     @property
@@ -51,13 +47,8 @@ class AdapterSpec:
         """Return the reason why the client cannot run on this machine, or None if it can."""
         if self.isolation is not None:
             return self.isolation.get_skip_reason()
-        if self.module == "aiodlock_reference" and REFERENCE_PATH_VARIABLE not in os.environ:
-            return "no reference commit was given"
-        for distribution, module in filter(
-            None, (self.requirement, UVLOOP_REQUIREMENT if self.uvloop else None)
-        ):
-            if importlib.util.find_spec(module) is None:
-                return f"{distribution} is not installed"
+        if self.requirement and importlib.util.find_spec(self.requirement[1]) is None:
+            return f"{self.requirement[0]} is not installed"
         return None
 
     def get_version(self) -> str | None:
@@ -67,78 +58,20 @@ class AdapterSpec:
         return importlib.metadata.version(self.requirement[0]) if self.requirement else None
 
 
-REFERENCE_PATH_VARIABLE: Final = "AIODLOCK_BENCHMARK_REFERENCE"
-"""The environment variable that names a directory with another commit of aiodlock."""
-UVLOOP_REQUIREMENT: Final = ("uvloop", "uvloop")
-NO_WATCHDOG_REASON: Final = "does not extend leases automatically"
-NO_QUEUE_REASON: Final = "does not support waiting"
-_NO_WATCHDOG: Final = {"held_leases": NO_WATCHDOG_REASON, "client_memory": NO_WATCHDOG_REASON}
-_NO_QUEUE: Final = {
-    "contended": NO_QUEUE_REASON,
-    "idle_waiters": NO_QUEUE_REASON,
-    "queue_memory": NO_QUEUE_REASON,
-    **_NO_WATCHDOG,
-}
 _SET_PROFILE: Final = CommandProfile(frozenset({"set"}))
 _LARGE_POOL: Final = {"max_connections": 5000}
 
 
-def _with_uvloop(spec: AdapterSpec) -> AdapterSpec:
-    return replace(spec, label=f"{spec.label}, on uvloop", uvloop=True)
-
-
-_AIODLOCK: Final = AdapterSpec(
-    "aiodlock, using `acquire()` and `release()`", "aiodlock", "AiodlockAdapter"
-)
 _REDIS_PY: Final = AdapterSpec(
-    "redis-py Lock",
-    "redis_py",
-    "RedisPyLockAdapter",
-    unsupported=_NO_WATCHDOG,
-    profile=_SET_PROFILE,
-)
-_BASELINE: Final = AdapterSpec(
-    "Baseline (plain commands on a raw connection)",
-    "baseline",
-    "MinimalBaseline",
-    unsupported=_NO_QUEUE,
-    profile=_SET_PROFILE,
-)
-_SCRIPT_BASELINE: Final = AdapterSpec(
-    "Baseline (aiodlock's Lua scripts on a raw connection)", "baseline", "ScriptBaseline"
+    "redis-py Lock", "redis_py", "RedisPyLockAdapter", profile=_SET_PROFILE
 )
 
 CLIENTS: Final[dict[str, AdapterSpec]] = {
-    "aiodlock": _AIODLOCK,
-    "aiodlock-with": AdapterSpec(
-        "aiodlock, using `async with`", "aiodlock", "ContextManagerAdapter"
-    ),
+    "aiodlock": AdapterSpec("aiodlock", "aiodlock", "AiodlockAdapter"),
     "failover-grace": AdapterSpec(
         "aiodlock, with `failover_grace`", "aiodlock", "FailoverGraceAdapter"
     ),
     "max-stall": AdapterSpec("aiodlock, with `max_stall`", "aiodlock", "MaxStallAdapter"),
-    "aiodlock-uvloop": _with_uvloop(_AIODLOCK),
-    "aiodlock-reference": AdapterSpec(
-        "aiodlock, reference commit", "aiodlock_reference", "AiodlockAdapter"
-    ),
-    "reader": AdapterSpec(
-        "aiodlock, read lock", "aiodlock", "SharedLockAdapter", {"lock_type": "reader"}
-    ),
-    "readers-together": AdapterSpec(
-        "aiodlock, one read lock shared by all tasks",
-        "aiodlock",
-        "SharedLockAdapter",
-        {"lock_type": "reader", "name": "all"},
-    ),
-    "writer": AdapterSpec(
-        "aiodlock, write lock", "aiodlock", "SharedLockAdapter", {"lock_type": "writer"}
-    ),
-    "semaphore": AdapterSpec(
-        "aiodlock, semaphore",
-        "aiodlock",
-        "SharedLockAdapter",
-        {"lock_type": "semaphore", "permits": 5},
-    ),
     "quorum": AdapterSpec(
         "aiodlock, Redlock without fencing tokens", "aiodlock", "QuorumAdapter", {"fencing": False}
     ),
@@ -149,21 +82,12 @@ CLIENTS: Final[dict[str, AdapterSpec]] = {
     "redis-py-pool": replace(
         _REDIS_PY, label="redis-py Lock, with a larger connection pool", options=_LARGE_POOL
     ),
-    "redis-py-uvloop": _with_uvloop(_REDIS_PY),
     "aiodlock-sync": AdapterSpec("aiodlock.sync", "blocking", "AiodlockSyncAdapter"),
     "redis-py-sync": replace(
         _REDIS_PY,
         label="redis-py blocking Lock",
         module="blocking",
         class_name="BlockingRedisPyAdapter",
-    ),
-    "raw": AdapterSpec(
-        "redis-py, plain commands without its Lock class",
-        "redis_py",
-        "RawCommandsAdapter",
-        _LARGE_POOL,
-        unsupported=_NO_QUEUE,
-        profile=_SET_PROFILE,
     ),
     "fifo": AdapterSpec(
         "redis-fifo-lock, with a larger connection pool",
@@ -183,7 +107,7 @@ CLIENTS: Final[dict[str, AdapterSpec]] = {
         "python-redis-lock, in threads, with auto-renewal",
         "python_redis_lock",
         "PythonRedisLockAdapter",
-        {"always_renew": True},
+        {"auto_renewal": True},
         requirement=("python-redis-lock", "redis_lock"),
         profile=CommandProfile(frozenset({"get", "set"}), script_commands=frozenset({"get"})),
     ),
@@ -193,7 +117,6 @@ CLIENTS: Final[dict[str, AdapterSpec]] = {
         "PotteryAdapter",
         _LARGE_POOL,
         requirement=("pottery", "pottery"),
-        unsupported=_NO_WATCHDOG,
         profile=_SET_PROFILE,
     ),
     "coredis": AdapterSpec(
@@ -201,7 +124,6 @@ CLIENTS: Final[dict[str, AdapterSpec]] = {
         "coredis",
         "CoredisAdapter",
         requirement=("coredis", "coredis"),
-        unsupported=_NO_WATCHDOG,
         profile=_SET_PROFILE,
     ),
     "redis-lock-py": AdapterSpec(
@@ -210,7 +132,6 @@ CLIENTS: Final[dict[str, AdapterSpec]] = {
         "RedisLockPyAdapter",
         _LARGE_POOL,
         isolation=isolated_install.REDIS_LOCK_PY,
-        unsupported=_NO_WATCHDOG,
         profile=_SET_PROFILE,
     ),
     "aioredlock": AdapterSpec(
@@ -218,82 +139,21 @@ CLIENTS: Final[dict[str, AdapterSpec]] = {
         "aioredlock",
         "AioredlockAdapter",
         isolation=isolated_install.AIOREDLOCK,
-        unsupported=_NO_WATCHDOG,
     ),
     "redlock-ng": AdapterSpec(
         "redlock-ng AsyncRedlock",
         "redlock_ng",
         "RedlockNgAdapter",
         isolation=isolated_install.REDLOCK_NG,
-        unsupported=_NO_WATCHDOG,
         profile=_SET_PROFILE,
     ),
     "node-redlock": AdapterSpec(
         "Node.js redlock with ioredis",
         "redlock.mjs",
         isolation=isolated_install.REDLOCK,
-        unsupported={
-            **_NO_WATCHDOG,
-            "lock_memory": "not implemented in the Node.js worker",
-            "queue_memory": "not implemented in the Node.js worker",
-        },
     ),
-    "baseline": _BASELINE,
-    "baseline-uvloop": _with_uvloop(_BASELINE),
-    "baseline-scripts": _SCRIPT_BASELINE,
-    "baseline-redis-py": AdapterSpec(
-        "Baseline (aiodlock's Lua scripts on a redis-py connection)",
-        "baseline",
-        "RedisPyScriptBaseline",
-        unsupported=_NO_QUEUE,
-    ),
-    "baseline-scripts-uvloop": _with_uvloop(_SCRIPT_BASELINE),
-    "baseline-quorum": AdapterSpec(
-        "Redlock baseline (plain commands on raw connections)",
-        "baseline_quorum",
-        "MinimalQuorumBaseline",
-        unsupported=_NO_QUEUE,
-        profile=_SET_PROFILE,
-    ),
-    "baseline-quorum-scripts": AdapterSpec(
-        "Redlock baseline (aiodlock's Lua scripts on raw connections)",
-        "baseline_quorum",
-        "ScriptQuorumBaseline",
-        unsupported=_NO_QUEUE,
-    ),
-    "baseline-quorum-redis-py": AdapterSpec(
-        "Redlock baseline (aiodlock's Lua scripts on redis-py connections)",
-        "baseline_quorum",
-        "ScriptQuorumBaseline",
-        {"use_redis_py": True},
-        unsupported=_NO_QUEUE,
-    ),
-    "baseline-quorum-all": AdapterSpec(
-        "Redlock baseline (plain commands, waiting for every server)",
-        "baseline_quorum",
-        "MinimalQuorumBaseline",
-        {"wait_for_all": True},
-        unsupported=_NO_QUEUE,
-        profile=_SET_PROFILE,
+    "baseline-scripts": AdapterSpec(
+        "Baseline (aiodlock's Lua scripts on a raw connection)", "baseline", "ScriptBaseline"
     ),
     "none": AdapterSpec("no lock (control)", "no_lock", "NoLockAdapter"),
 }
-
-EXCLUDED_PEERS: Final = {
-    "aioredlock-py": (
-        "supports only one server, and its dependency aioredis 2 fails to import on Python 3.11"
-    ),
-    "configurable-redlock": "is pottery's AIORedlock with different arguments",
-    "pyredlock": "contacts servers one at a time and is slower than every measured library",
-    "redlock": (
-        "is synchronous, contacts servers one at a time and is slower than every measured library"
-    ),
-    "redlock-plus": (
-        "is synchronous, starts new threads for each request "
-        "and is slower than every measured library"
-    ),
-    "redlock-py": (
-        "is synchronous, contacts servers one at a time and is slower than every measured library"
-    ),
-}
-"""Quorum libraries that were evaluated but are not benchmarked, each with a reason."""

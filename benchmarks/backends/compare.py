@@ -1,8 +1,7 @@
 """Compare aiodlock with the locks commonly used on a backend other than Redis.
 
 In each round, all clients run each workload back to back so that they see the same machine load.
-The ratios within a round are therefore more reliable than the absolute times. All clients share
-one process and event loop.
+All clients share one process and event loop.
 
 Each backend has a script, `python -m benchmarks.backends.<name>`, that starts a server and calls
 `compare_clients`.
@@ -20,19 +19,23 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
+from pathlib import Path
 from typing import Final, TypeAlias
 
 from aiodlock import LockClient
 
-from ..harness.results import compute_ratios
-from ..report.markdown import format_number, format_table
+from ..report.markdown import format_number, format_table, replace_sections
+from ..scenarios import ROUNDS
 
 LockFactory: TypeAlias = Callable[[str], AbstractAsyncContextManager[object]]
 """A client shared by many tasks. `async with locks(name)` waits for the lock and holds it."""
 ClientFactory: TypeAlias = Callable[[], AbstractAsyncContextManager[LockFactory]]
 
 _CYCLES: Final = 200
-_HANDOFFS: Final = 20
+_HANDOFFS: Final = 7
+# A new watch in etcd can take 100 ms to deliver events, which would dominate a shorter wait.
+_HANDOFF_WAIT_S: Final = 0.15
+_WAITERS: Final = 100
 # Not every lock exposes its waiters, so allow each waiter this long to join the queue.
 _ENQUEUE_DELAY_S: Final = 0.02
 
@@ -48,41 +51,39 @@ def make_aiodlock_factory(url: str) -> ClientFactory:
     return connect
 
 
-def compare_clients(factories: Mapping[str, ClientFactory], *, waiters: int = 100) -> None:
-    """Measure the clients and print a table, with ratios relative to the first client."""
+def compare_clients(factories: Mapping[str, ClientFactory], *, server: str) -> None:
+    """Measure the clients and print a table. `server` is the server's name and version."""
     parser = argparse.ArgumentParser()
-    parser.add_argument("--rounds", type=int, default=7, help="number of rounds")
-    parser.add_argument("--waiters", type=int, default=waiters, help="length of the queue")
-    args = parser.parse_args()
-    times_ms = asyncio.run(_measure_all(factories, args.rounds, args.waiters))
-    first = next(iter(factories))
+    parser.add_argument("--rounds", type=int, default=ROUNDS, help="default: %(default)s")
+    parser.add_argument("--page", type=Path, help="update the table in this Markdown file")
+    options = parser.parse_args()
+    times_ms = asyncio.run(_measure_all(factories, options.rounds))
     rows = [
-        (
-            workload,
-            client,
-            _format_median_and_range(by_round.values()),
-            _format_median_and_range(compute_ratios(by_round, by_client[first])),
-        )
+        (workload, *(_format_median_and_range(by_client[client]) for client in factories))
         for workload, by_client in times_ms.items()
-        for client, by_round in by_client.items()
     ]
-    sys.stdout.write(
-        f"{format_table(('Workload', 'Lock', 'ms', f'Relative to {first}'), rows)}\n\n"
-        f"Median (min to max) of {args.rounds} rounds; "
-        f"load {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores.\n"
+    report = (
+        f"{format_table(('Operation', *factories), rows)}\n\n"
+        f"Each figure is the median of {options.rounds} rounds, with the range in parentheses. "
+        f"The clients and {server} shared one {os.cpu_count()}-core machine."
     )
+    sys.stdout.write(f"{report}\n")
+    if options.page:
+        replace_sections(options.page, {"performance": report})
 
 
 async def _measure_all(
-    factories: Mapping[str, ClientFactory], rounds: int, waiters: int
-) -> dict[str, dict[str, dict[int, float]]]:
-    """Return the times in milliseconds by workload, client and round."""
+    factories: Mapping[str, ClientFactory], rounds: int
+) -> dict[str, dict[str, list[float]]]:
+    """Return the times in milliseconds of every round, by workload and client."""
     workloads: dict[str, Callable[[LockFactory, LockFactory], Awaitable[float]]] = {
-        "acquire and release": _measure_cycle,
-        "hand-off": _measure_handoff,
-        f"drain a queue of {waiters} waiters": partial(_measure_queue, waiters=waiters),
+        "Uncontended acquire and release": _measure_cycle,
+        "Passing the lock to a waiter": _measure_handoff,
+        f"Passing the lock through a queue of {_WAITERS} waiters": partial(
+            _measure_queue, waiters=_WAITERS
+        ),
     }
-    times_ms: dict[str, dict[str, dict[int, float]]] = defaultdict(lambda: defaultdict(dict))
+    times_ms: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     for round_number in range(-1, rounds):  # Round -1 only warms up the server.
         for label, workload in workloads.items():
             for client in list(factories)[:: -1 if round_number % 2 else 1]:
@@ -94,7 +95,7 @@ async def _measure_all(
                     await _measure_queue(first_client, second_client, waiters=1)
                     elapsed_s = await workload(first_client, second_client)
                 if round_number >= 0:
-                    times_ms[label][client][round_number] = elapsed_s * 1000
+                    times_ms[label][client].append(elapsed_s * 1000)
     return times_ms
 
 
@@ -111,16 +112,23 @@ async def _measure_cycle(first_client: LockFactory, second_client: LockFactory) 
 
 async def _measure_handoff(first_client: LockFactory, second_client: LockFactory) -> float:
     return statistics.median(
-        [await _measure_queue(first_client, second_client, waiters=1) for _ in range(_HANDOFFS)]
+        [
+            await _measure_queue(first_client, second_client, waiters=1, delay_s=_HANDOFF_WAIT_S)
+            for _ in range(_HANDOFFS)
+        ]
     )
 
 
 async def _measure_queue(
-    first_client: LockFactory, second_client: LockFactory, *, waiters: int
+    first_client: LockFactory,
+    second_client: LockFactory,
+    *,
+    waiters: int,
+    delay_s: float = _ENQUEUE_DELAY_S,
 ) -> float:
     """Return the seconds from a release until the last waiter acquires the lock.
 
-    The waiters alternate between the two clients.
+    The waiters alternate between the two clients, and arrive `delay_s` apart.
     """
     acquired_at: list[float] = []
 
@@ -131,7 +139,7 @@ async def _measure_queue(
     async with asyncio.TaskGroup() as tasks, first_client("bench"):
         for index in range(waiters):
             tasks.create_task(wait(first_client if index % 2 else second_client))
-            await asyncio.sleep(_ENQUEUE_DELAY_S)
+            await asyncio.sleep(delay_s)
         assert not acquired_at, "A waiter acquired the lock while it was held"
         released_at = time.perf_counter()
     return acquired_at[-1] - released_at
@@ -139,4 +147,4 @@ async def _measure_queue(
 
 def _format_median_and_range(values: Collection[float]) -> str:
     median, low, high = map(format_number, (statistics.median(values), min(values), max(values)))
-    return f"{median} ({low} to {high})"
+    return f"{median} ms ({low} to {high})"

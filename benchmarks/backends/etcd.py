@@ -7,6 +7,7 @@ never renewed.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
@@ -43,9 +44,11 @@ async def connect_etcd_lock_service(url: str) -> AsyncIterator[LockFactory]:
 
 if __name__ == "__main__":
     with EtcdServer() as server:
+        version = asyncio.run(server.request("maintenance/status"))["version"]
         compare_clients(
             {
                 "aiodlock": make_aiodlock_factory(server.url),
-                "etcd lock service": partial(connect_etcd_lock_service, server.url),
-            }
+                "etcd's built-in lock": partial(connect_etcd_lock_service, server.url),
+            },
+            server=f"etcd {version}",
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -26,12 +27,18 @@ async def _connect_advisory_locks(url: str) -> AsyncIterator[LockFactory]:
         yield lock
 
 
+async def _get_version(url: str) -> int:
+    async with asyncpg.create_pool(url, min_size=1) as pool:
+        return int(await pool.fetchval("SHOW server_version_num")) // 10_000
+
+
 if __name__ == "__main__":
     with postgres_server() as postgres, lock_server() as valkey:
         compare_clients(
             {
-                "pg_advisory_lock": partial(_connect_advisory_locks, postgres.url),
+                "`pg_advisory_lock`": partial(_connect_advisory_locks, postgres.url),
                 "aiodlock on PostgreSQL": make_aiodlock_factory(postgres.url),
                 "aiodlock on Valkey": make_aiodlock_factory(valkey.url),
-            }
+            },
+            server=f"PostgreSQL {asyncio.run(_get_version(postgres.url))}",
         )

@@ -42,9 +42,11 @@ async def connect_kazoo(port: int) -> AsyncIterator[LockFactory]:
 
 if __name__ == "__main__":
     with ZooKeeperServer() as server:
+        version = server.send_command("srvr").partition("version: ")[2].partition("-")[0]
         compare_clients(
             {
                 "aiodlock": make_aiodlock_factory(server.url),
                 "kazoo": lambda: connect_kazoo(server.port),
-            }
+            },
+            server=f"ZooKeeper {version}",
         )

@@ -102,28 +102,14 @@ class RawMeasurement:
         return self.sum_reports("cpu_s")
 
     def compute_cycle_cost(self, cycles: int) -> Metrics:
-        """Return the server cost per cycle.
-
-        The cost is summed over a quorum, and reported per node for a cluster, busiest node first.
-        """
+        """Return the server cost per cycle, summed over all servers."""
         if not self.snapshots:
             return {}
-        if self.scenario.cluster_nodes == 1:
-            per_server = [
-                server_stats.compute_server_cost_per_cycle(*pair, cycles, self.profile)
-                for pair in self.snapshots
-            ]
-            return {name: sum(metrics[name] for metrics in per_server) for name in per_server[0]}
-        busiest_first = sorted(self.snapshots, key=lambda pair: pair[0].cpu_s - pair[1].cpu_s)
-        metrics = {
-            f"node{index}_{name}": value
-            for index, pair in enumerate(busiest_first)
-            for name, value in server_stats.compute_server_cost_per_cycle(
-                *pair, cycles, self.profile
-            ).items()
-        }
-        published = self.sum_bus_counter("messages_publish_sent")
-        return {**metrics, "published_to_nodes": published / cycles if cycles else 0.0}
+        per_server = [
+            server_stats.compute_server_cost_per_cycle(*pair, cycles, self.profile)
+            for pair in self.snapshots
+        ]
+        return {name: sum(metrics[name] for metrics in per_server) for name in per_server[0]}
 
     def sum_bus_counter(self, name: str) -> int:
         """Return the growth of a cluster bus counter, summed over all nodes."""
@@ -142,10 +128,6 @@ class RawMeasurement:
             *self.snapshots[0], seconds, self.scenario.tasks, self.profile
         )
         return {"client_cpu_s_per_s": self.cpu_s / seconds, **server_metrics}
-
-    def compute_memory_per_item(self) -> Metrics:
-        """Return the server memory used per additional lock or waiter."""
-        return server_stats.compute_server_memory(*self.snapshots[0], self.scenario.tasks)
 
 
 @dataclass(frozen=True)
@@ -178,23 +160,6 @@ def compute_uncontended_metrics(raw: RawMeasurement) -> Metrics:
     if raw.scenario.quorum_size and raw.scenario.tasks == 1:
         metrics["cycle_ms"] = _divide(1000, cycles_per_s)
     return {**metrics, **_compute_total_cycle_cost(raw, cycles)}
-
-
-def compute_node_failure_metrics(raw: RawMeasurement) -> Metrics:
-    """Compare the healthy and faulty phases. A phase with no completed cycle counts as one."""
-    healthy, faulty = raw.single_report["healthy"], raw.single_report["faulty"]
-    metrics = {
-        "healthy_ms": healthy["seconds"] * 1e3 / max(1, healthy["cycles"]),
-        "cycle_ms": faulty["seconds"] * 1e3 / max(1, faulty["cycles"]),
-        "healthy_cpu_us": _divide(healthy["cpu_s"] * 1e6, healthy["cycles"]),
-        "client_cpu_us": _divide(faulty["cpu_s"] * 1e6, faulty["cycles"]),
-    }
-    return {
-        **metrics,
-        "cycle_ratio": _divide(metrics["cycle_ms"], metrics["healthy_ms"]),
-        "cpu_ratio": _divide(metrics["client_cpu_us"], metrics["healthy_cpu_us"]),
-        "longest_ms": faulty["longest_ms"],
-    }
 
 
 def compute_contended_metrics(raw: RawMeasurement) -> Metrics:
@@ -236,21 +201,6 @@ def compute_held_lease_metrics(raw: RawMeasurement) -> Metrics:
     }
 
 
-def compute_lock_memory_metrics(raw: RawMeasurement) -> Metrics:
-    """Return the server memory per held lock."""
-    return {"lost": raw.single_report["lost"], **raw.compute_memory_per_item()}
-
-
-def compute_queue_memory_metrics(raw: RawMeasurement) -> Metrics:
-    """Return the server memory per waiter."""
-    return {"overlaps": raw.single_report["overlaps"], **raw.compute_memory_per_item()}
-
-
-def compute_client_memory_metrics(raw: RawMeasurement) -> Metrics:
-    """Return the client memory per lease."""
-    return {"traced_kb": raw.single_report["traced_kb"], "lost": raw.single_report["lost"]}
-
-
 def compute_burst_metrics(raw: RawMeasurement) -> Metrics:
     """Return throughput, the cost per cycle, and the number of unserved tasks and lost leases."""
     report = raw.single_report
@@ -274,23 +224,15 @@ def compute_distinct_name_metrics(raw: RawMeasurement) -> Metrics:
 def compute_cluster_load_metrics(raw: RawMeasurement) -> Metrics:
     """Return the average load on one node of a cluster, per cycle on any of the nodes."""
     cycles, nodes = int(raw.sum_reports("cycles")), len(raw.snapshots)
-    costs = [
-        server_stats.compute_server_cost_per_cycle(*pair, cycles, raw.profile)
-        for pair in raw.snapshots
-    ]
-    server_cpu_us = sum(cost["server_cpu_us"] for cost in costs)
+    cost = raw.compute_cycle_cost(cycles)
     return {
         "cycles_per_s": cycles / max(report["seconds"] for report in raw.reports),
         "unserved": raw.sum_reports("unserved"),
         "client_cpu_us": raw.cpu_s / cycles * 1e6,
-        "server_cpu_us": server_cpu_us,
-        "node_cpu_us": server_cpu_us / nodes,
-        "node_evalsha": sum(cost["evalsha"] for cost in costs) / nodes,
-        **{
-            f"node_bus_{unit}": raw.sum_bus_counter(f"{unit}_received") / nodes / cycles
-            for unit in ("messages", "bytes")
-            if f"{unit}_received" in raw.snapshots[0][1].bus  # Not every server counts bytes.
-        },
+        "server_cpu_us": cost["server_cpu_us"],
+        "node_cpu_us": cost["server_cpu_us"] / nodes,
+        "node_evalsha": cost["evalsha"] / nodes,
+        "node_bus_messages": raw.sum_bus_counter("messages_received") / nodes / cycles,
     }
 
 
@@ -309,15 +251,10 @@ def _compute_total_cycle_cost(raw: RawMeasurement, cycles: int) -> Metrics:
 METRIC_FUNCTIONS: Final[dict[str, Callable[[RawMeasurement], Metrics]]] = {
     "uncontended": compute_uncontended_metrics,
     "contended": compute_contended_metrics,
-    "node_failure": compute_node_failure_metrics,
     "idle_waiters": compute_idle_waiter_metrics,
     "held_leases": compute_held_lease_metrics,
-    "lock_memory": compute_lock_memory_metrics,
-    "queue_memory": compute_queue_memory_metrics,
-    "client_memory": compute_client_memory_metrics,
     "burst": compute_burst_metrics,
-    "bystander_one": compute_burst_metrics,
-    "bystander_distinct": compute_burst_metrics,
+    "bystander": compute_burst_metrics,
     "distinct_names": compute_distinct_name_metrics,
     "many_contended": compute_cluster_load_metrics,
 }

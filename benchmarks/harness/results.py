@@ -51,14 +51,12 @@ class BenchmarkResults:
 
     Attributes:
         skipped: The reasons why clients were not measured, by scenario and client.
-        notes: Caveats added to the results file by hand, which the reports display.
     """
 
     environment: dict[str, Any]
     parameters: dict[str, Any]
     skipped: dict[str, dict[str, str]]
     runs: list[RunResult]
-    notes: list[str] = field(default_factory=list)
 
     @property
     def rounds(self) -> int:
@@ -100,7 +98,6 @@ class BenchmarkResults:
             "environment": self.environment,
             "parameters": self.parameters,
             "skipped": self.skipped,
-            "notes": self.notes,
         }
         lines = ",\n".join(json.dumps(_serialize_run(run)) for run in self.runs)
         text = json.dumps(header, indent=1)[:-2]

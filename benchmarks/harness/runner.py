@@ -8,14 +8,13 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any
 
 from aiodlock.testing import LockServer, lock_server, postgres_server
 
 from ..adapters import CLIENTS, WorkerConfig, isolated_install
-from ..scenarios import QUICK_WARM_UP_S, WARM_UP_S, Scenario
+from ..scenarios import WARM_UP_S, Scenario
 from . import environment
-from .faults import ServerFault, prepare_fault
 from .metrics import Measurement, RawMeasurement, compute_metrics
 from .results import BenchmarkResults, RunResult
 from .server_stats import ServerMonitor
@@ -27,12 +26,8 @@ RESULT_TIMEOUT_S = 15.0
 SERVER_OPTIONS = ("--maxclients", "12000")
 PROGRESS_METRICS = (
     *("handoff_median_ms", "cycles_per_s", "cycle_ms", "client_cpu_us", "client_cpu_s_per_s"),
-    *("sent_per_s", "traced_kb", "server_bytes", "cycle_ratio", "longest_ms", "lost", "overlaps"),
-    *("unserved", "server_mb", "node_cpu_us"),
+    *("sent_per_s", "lost", "overlaps", "unserved", "server_mb", "node_cpu_us"),
 )
-QUICK_TIME_LIMIT_S: Final = 165.0
-"""No run starts after this time, so `--quick` ends within four minutes even if a run hangs."""
-TIME_LIMIT_MESSAGE: Final = f"skipped: --quick reached its {QUICK_TIME_LIMIT_S:g} s time limit"
 
 ProgressCallback = Callable[[str], None]
 SkipReasons = dict[str, dict[str, str]]
@@ -48,20 +43,16 @@ async def measure_scenario(
     """
     async with AsyncExitStack() as stack:
         servers = await stack.enter_async_context(_start_servers(scenario))
-        fault = await stack.enter_async_context(prepare_fault(servers[-1], scenario.fault))
-        ports = (*(server.port for server in servers[:-1]), fault.port)
-        # The faulty server may not respond to the monitor either.
-        monitored = servers[:-1] if scenario.fault else servers
         is_redis = scenario.backend == "redis"
         monitors = [
             await stack.enter_async_context(ServerMonitor(item.port))
-            for item in monitored
+            for item in servers
             if is_redis
         ]
         config = WorkerConfig(
             client=client,
             workload=scenario.workload,
-            ports=ports,
+            ports=tuple(server.port for server in servers),
             tasks=scenario.tasks,
             window_s=window_s,
             warm_up_s=warm_up_s,
@@ -71,7 +62,7 @@ async def measure_scenario(
         )
         configs = [replace(config, worker=index) for index in range(scenario.processes)]
         workers = [await stack.enter_async_context(WorkerProcess(item)) for item in configs]
-        raw = await _run_workers(workers, monitors, fault, scenario, client, window_s)
+        raw = await _run_workers(workers, monitors, scenario, client, window_s)
     return compute_metrics(raw)
 
 
@@ -87,7 +78,7 @@ async def _start_servers(scenario: Scenario) -> AsyncIterator[Sequence[LockServe
         from tests.support.servers.redis import start_cluster
 
         # Use the default node timeout. With the tests' short one, the nodes exchange more pings.
-        options = ("--cluster-node-timeout", "15000", *scenario.server_options)
+        options = ("--cluster-node-timeout", "15000")
         async with start_cluster(*options, primaries=scenario.cluster_nodes) as topology:
             yield topology.nodes
         return
@@ -98,7 +89,7 @@ async def _start_servers(scenario: Scenario) -> AsyncIterator[Sequence[LockServe
 
 def _create_server(scenario: Scenario) -> LockServer:
     if scenario.backend == "redis":
-        return lock_server(*SERVER_OPTIONS, *scenario.server_options)
+        return lock_server(*SERVER_OPTIONS)
     from tests.support.servers.etcd import EtcdServer
     from tests.support.servers.zookeeper import ZooKeeperServer
 
@@ -113,27 +104,22 @@ def _create_server(scenario: Scenario) -> LockServer:
 async def _run_workers(
     workers: Sequence[WorkerProcess],
     monitors: Sequence[ServerMonitor],
-    fault: ServerFault,
     scenario: Scenario,
     client: str,
     window_s: float,
 ) -> RawMeasurement:
     """Start all workers together, and sample the servers before, during and after the window."""
-    measure_keys = scenario.workload in ("lock_memory", "queue_memory")
     for worker in workers:
         await worker.expect(READY, READY_TIMEOUT_S)
-    before = [await monitor.take_snapshot(measure_keys=measure_keys) for monitor in monitors]
-    async with fault:
-        for worker in workers:
-            worker.send(GO)
-        await asyncio.sleep(window_s / 2)
-        midway_connections = max(
-            [await monitor.count_connections() for monitor in monitors], default=0
-        )
-        deadline = time.monotonic() + window_s / 2 + scenario.time_limit_s + DONE_TIMEOUT_S
-        for worker in workers:
-            await worker.expect(DONE, deadline - time.monotonic())
-    after = [await monitor.take_snapshot(measure_keys=measure_keys) for monitor in monitors]
+    before = [await monitor.take_snapshot() for monitor in monitors]
+    for worker in workers:
+        worker.send(GO)
+    await asyncio.sleep(window_s / 2)
+    midway_connections = max([await monitor.count_connections() for monitor in monitors], default=0)
+    deadline = time.monotonic() + window_s / 2 + scenario.time_limit_s + DONE_TIMEOUT_S
+    for worker in workers:
+        await worker.expect(DONE, deadline - time.monotonic())
+    after = [await monitor.take_snapshot() for monitor in monitors]
     for worker in workers:
         worker.send(END)
     reports = [await worker.read_result(RESULT_TIMEOUT_S) for worker in workers]
@@ -147,28 +133,20 @@ class BenchmarkPlan:
 
     scenarios: Sequence[Scenario]
     rounds: int
-    is_quick: bool = False
     client_filter: frozenset[str] | None = None
 
     def get_clients(self, scenario: Scenario) -> tuple[str, ...]:
-        names = scenario.quick_clients if self.is_quick else scenario.clients
         return tuple(
-            name for name in names if self.client_filter is None or name in self.client_filter
+            name
+            for name in scenario.clients
+            if self.client_filter is None or name in self.client_filter
         )
-
-    def get_window_s(self, scenario: Scenario) -> float:
-        return scenario.quick_window_s if self.is_quick else scenario.window_s
-
-    @property
-    def warm_up_s(self) -> float:
-        return QUICK_WARM_UP_S if self.is_quick else WARM_UP_S
 
     def to_dict(self) -> dict[str, Any]:
         """Return the parameters to store in the results file."""
         return {
             "rounds": self.rounds,
-            "quick": self.is_quick,
-            "warm_up_s": self.warm_up_s,
+            "warm_up_s": WARM_UP_S,
             "scenarios": {
                 scenario.name: {
                     "title": scenario.title,
@@ -176,7 +154,7 @@ class BenchmarkPlan:
                     "processes": scenario.processes,
                     "quorum": scenario.quorum_size,
                     "ttl_s": scenario.ttl_s,
-                    "window_s": self.get_window_s(scenario),
+                    "window_s": scenario.window_s,
                 }
                 for scenario in self.scenarios
             },
@@ -207,10 +185,7 @@ async def run_benchmarks(
     start_s = time.monotonic()
     for number, (round_number, scenario, client) in enumerate(steps, 1):
         elapsed_s = time.monotonic() - start_s
-        if plan.is_quick and elapsed_s > QUICK_TIME_LIMIT_S:
-            result = RunResult(scenario.name, client, round_number, failure=TIME_LIMIT_MESSAGE)
-        else:
-            result = await _run_step(plan, scenario, client, round_number)
+        result = await _run_step(scenario, client, round_number)
         if round_number > results.rounds > 0:
             checkpoint(results)
         results.runs.append(result)
@@ -225,9 +200,7 @@ def find_skip_reasons(plan: BenchmarkPlan) -> SkipReasons:
     reasons: SkipReasons = {}
     for scenario in plan.scenarios:
         for client in plan.get_clients(scenario):
-            spec = CLIENTS[client]
-            reason = spec.get_skip_reason() or spec.unsupported.get(scenario.workload)
-            if reason:
+            if reason := CLIENTS[client].get_skip_reason():
                 reasons.setdefault(scenario.name, {})[client] = reason
     return reasons
 
@@ -235,9 +208,7 @@ def find_skip_reasons(plan: BenchmarkPlan) -> SkipReasons:
 def iter_steps(plan: BenchmarkPlan, skipped: SkipReasons) -> Iterator[tuple[int, Scenario, str]]:
     """Yield (round, scenario, client) for each run, in a shuffled but reproducible order."""
     for round_number in range(1, plan.rounds + 1):
-        for scenario in (
-            scenario for scenario in plan.scenarios if round_number <= scenario.max_rounds
-        ):
+        for scenario in plan.scenarios:
             available = [
                 name
                 for name in plan.get_clients(scenario)
@@ -249,12 +220,10 @@ def iter_steps(plan: BenchmarkPlan, skipped: SkipReasons) -> Iterator[tuple[int,
             yield from ((round_number, scenario, name) for name in shuffled)
 
 
-async def _run_step(
-    plan: BenchmarkPlan, scenario: Scenario, client: str, round_number: int
-) -> RunResult:
+async def _run_step(scenario: Scenario, client: str, round_number: int) -> RunResult:
     try:
         measurement = await measure_scenario(
-            scenario, client, window_s=plan.get_window_s(scenario), warm_up_s=plan.warm_up_s
+            scenario, client, window_s=scenario.window_s, warm_up_s=WARM_UP_S
         )
     except WorkerError as failure:
         return RunResult(scenario.name, client, round_number, failure=str(failure))

@@ -27,9 +27,7 @@ class ServerSnapshot:
 
     cpu_s: float
     connections: int
-    net_out_bytes: int
     memory_bytes: int
-    keys_bytes: int
     keys: int
     bus: Mapping[str, int]
     calls: Mapping[str, int] = field(default_factory=dict)
@@ -54,15 +52,13 @@ class ServerMonitor:
     async def __aexit__(self, *exc_info: object) -> None:
         await self._redis.aclose()
 
-    async def take_snapshot(self, *, measure_keys: bool = False) -> ServerSnapshot:
-        """Return the current statistics. `measure_keys` adds a MEMORY USAGE call for every key."""
+    async def take_snapshot(self) -> ServerSnapshot:
+        """Return the current statistics."""
         info = await self._redis.info("everything")
         return ServerSnapshot(
             cpu_s=info["used_cpu_sys"] + info["used_cpu_user"],
             connections=info["connected_clients"] - 1,
-            net_out_bytes=info["total_net_output_bytes"],
             memory_bytes=info["used_memory"],
-            keys_bytes=await self._measure_key_bytes() if measure_keys else 0,
             keys=info.get("db0", {}).get("keys", 0),
             bus=await self._read_bus_stats() if info["cluster_enabled"] else {},
             calls=_parse_command_stats(info),
@@ -76,12 +72,6 @@ class ServerMonitor:
     async def count_connections(self) -> int:
         """Return the number of client connections, excluding the monitor's."""
         return int((await self._redis.info("clients"))["connected_clients"]) - 1
-
-    async def _measure_key_bytes(self) -> int:
-        pipeline = self._redis.pipeline(transaction=False)
-        async for key in self._redis.scan_iter(count=1000):
-            pipeline.memory_usage(key, samples=0)
-        return sum(size or 0 for size in await pipeline.execute())
 
     async def _read_bus_stats(self) -> dict[str, int]:
         cluster_info: dict[str, Any] = await self._redis.execute_command("CLUSTER INFO")  # type: ignore[no-untyped-call]
@@ -102,7 +92,7 @@ def _parse_command_stats(info: Mapping[str, Any]) -> dict[str, int]:
     }
 
 
-MONITOR_COMMANDS: Final = frozenset({"info", "cluster|info", "scan", "memory|usage"})
+MONITOR_COMMANDS: Final = frozenset({"info", "cluster|info"})
 """Commands that only the monitor sends."""
 CLIENT_ONLY_COMMANDS: Final = frozenset(
     {"evalsha", "eval", "blpop", "subscribe", "unsubscribe", "ssubscribe", "sunsubscribe", "ping"}
@@ -132,15 +122,13 @@ def count_sent_commands(calls: Mapping[str, int], profile: CommandProfile) -> in
 def compute_server_cost_per_cycle(
     before: ServerSnapshot, after: ServerSnapshot, cycles: int, profile: CommandProfile
 ) -> Metrics:
-    """Return the server's CPU time, command counts and output bytes per cycle."""
+    """Return the server's CPU time and command counts per cycle."""
     calls = diff_command_calls(before, after)
     return {
         "server_cpu_us": (after.cpu_s - before.cpu_s) / cycles * 1e6,
         "sent": count_sent_commands(calls, profile) / cycles,
         "evalsha": calls.get("evalsha", 0) / cycles,
-        "published": (calls.get("publish", 0) + calls.get("spublish", 0)) / cycles,
         "calls": sum(calls.values()) / cycles,
-        "net_out_bytes": (after.net_out_bytes - before.net_out_bytes) / cycles,
     }
 
 
@@ -156,14 +144,6 @@ def compute_server_cost_per_second(
     return {
         "server_cpu_s_per_s": (after.cpu_s - before.cpu_s) / seconds,
         "sent_per_s": sent / seconds / clients,
-    }
-
-
-def compute_server_memory(before: ServerSnapshot, after: ServerSnapshot, count: int) -> Metrics:
-    """Return the growth in key memory and total memory, in bytes per item."""
-    return {
-        "keys_bytes": (after.keys_bytes - before.keys_bytes) / count,
-        "server_bytes": (after.memory_bytes - before.memory_bytes) / count,
     }
 
 

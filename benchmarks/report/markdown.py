@@ -8,36 +8,63 @@ from typing import Final
 
 from ..adapters import CLIENTS
 from ..harness.results import BenchmarkResults, MetricSummary
+from ..scenarios import AIODLOCK_QUORUM_CLIENTS, BLOCKING_CLIENTS, QUORUM_PEERS
 from ..thresholds import THRESHOLDS, ThresholdResult, evaluate_thresholds
 
-OVERVIEW_COLUMNS: Final = (
-    ("cycle-1", "client_cpu_us", "Client CPU time to acquire and release a lock (µs)"),
-    ("cycle-1", "server_cpu_us", "Server CPU time to acquire and release a lock (µs)"),
-    ("cycle-100", "cycles_per_s", "Acquisitions per second, 100 tasks on separate locks"),
-    (
-        "handoff-100",
-        "handoff_median_ms",
-        "Time from a release to the next acquisition, 100 tasks on one lock (ms)",
-    ),
-    ("handoff-100", "longest_wait_ms", "Longest wait, 100 tasks on one lock (ms)"),
-    ("handoff-100", "connections", "Connections, 100 tasks on one lock"),
-    ("idle-100", "sent_per_s", "Requests per second from each waiting task"),
-)
-"""The scenario, metric and heading of each column of the overview table."""
 LIBRARIES: Final = (
     *("aiodlock", "redis-py", "fifo", "python-redis-lock", "pottery", "coredis"),
     *("redis-lock-py", "node-redlock"),
 )
+PAGE_TABLES: Final = {
+    "uncontended": (
+        LIBRARIES,
+        ("cycle-1", "client_cpu_us", "Client CPU time per cycle, 1 task (µs)"),
+        ("cycle-1", "server_cpu_us", "Server CPU time per cycle, 1 task (µs)"),
+        ("cycle-100", "cycles_per_s", "Cycles per second, 100 tasks"),
+        ("cycle-100", "server_cpu_us", "Server CPU time per cycle, 100 tasks (µs)"),
+    ),
+    "contended": (
+        LIBRARIES,
+        ("handoff-100", "longest_wait_ms", "Longest wait (ms)"),
+        ("handoff-100", "server_cpu_us", "Server CPU time per cycle (µs)"),
+        ("handoff-100", "connections", "Connections"),
+        ("idle-100", "sent_per_s", "Requests per second from each waiter"),
+        ("handoff-100", "handoff_median_ms", "Hand-off latency (ms)"),
+        ("processes", "handoff_median_ms", "Hand-off latency, 20 tasks in 4 processes (ms)"),
+    ),
+    "blocking": (
+        BLOCKING_CLIENTS,
+        ("threads-1", "cycles_per_s", "Cycles per second, 1 thread"),
+        ("threads-1", "client_cpu_us", "Client CPU time per cycle, 1 thread (µs)"),
+        ("threads-8", "longest_wait_ms", "Longest wait, 8 threads on one lock (ms)"),
+    ),
+    "redlock": (
+        (*AIODLOCK_QUORUM_CLIENTS, *QUORUM_PEERS),
+        ("quorum-5", "cycles_per_s", "Cycles per second, 1 task"),
+        ("quorum-5", "client_cpu_us", "Client CPU time per cycle, 1 task (µs)"),
+        ("quorum-5", "server_cpu_us", "CPU time of all servers per cycle, 1 task (µs)"),
+        ("quorum-contended", "longest_wait_ms", "Longest wait, 10 tasks on one lock (ms)"),
+    ),
+    "options": (
+        ("aiodlock", "failover-grace", "max-stall"),
+        ("cycle-100", "client_cpu_us", "Client CPU time per cycle (µs)"),
+        ("cycle-100", "server_cpu_us", "Server CPU time per cycle (µs)"),
+    ),
+    "leases": (
+        ("aiodlock",),
+        ("leases-10000", "client_cpu_s_per_s", "Client CPU usage (cores)"),
+        ("leases-10000", "server_cpu_s_per_s", "Server CPU usage (cores)"),
+        ("leases-10000", "resident_kb", "Client memory per lease (kB)"),
+        ("leases-10000", "lost", "Lost leases"),
+    ),
+}
+"""For each table of the page: its clients, then the scenario, metric and heading of each column."""
 LARGE_POOL_VARIANTS: Final = {"redis-py": "redis-py-pool"}
 """Maps a client to a variant with a larger connection pool, for scenarios that need one."""
 COLUMNS: Final[dict[str, str]] = {
     "cycles_per_s": "Acquire/release cycles per second",
-    "healthy_ms": "Acquire/release cycle time before the server fails (ms)",
     "cycle_ms": "Acquire/release cycle time (ms)",
-    "cycle_ratio": "Cycle time, as a multiple of its value before the failure",
-    "longest_ms": "Longest cycle (ms)",
     "client_cpu_us": "Client CPU time per cycle (µs)",
-    "cpu_ratio": "Client CPU time, as a multiple of its value before the failure",
     "server_cpu_us": "Server CPU time per cycle (µs)",
     "handoff_median_ms": "Time from a release to the next acquisition, median (ms)",
     "handoff_p99_ms": "Time from a release to the next acquisition, p99 (ms)",
@@ -48,32 +75,17 @@ COLUMNS: Final[dict[str, str]] = {
     "calls": "Redis commands per cycle, including those inside scripts",
     "client_cpu_s_per_s": "Client CPU usage (cores)",
     "server_cpu_s_per_s": "Server CPU usage (cores)",
-    "sent_per_s": "Requests per second from each waiter",
+    "sent_per_s": "Requests per second for each waiter or held lock",
     "lag_p99_ms": "p99 event loop lag (ms)",
     "lag_max_ms": "Maximum event loop lag (ms)",
     "lag_max_no_gc_ms": "Maximum event loop lag excluding GC (ms)",
     "resident_kb": "Client memory per held lock (kB, resident)",
-    "traced_kb": "Client memory per held lock (kB, measured with tracemalloc)",
-    "keys_bytes": "Server memory per lock or waiter, keys only (bytes)",
-    "server_bytes": "Server memory per lock or waiter, including connection buffers (bytes)",
-    "published_to_nodes": "Pub/Sub messages between cluster nodes per cycle",
     "connections": "Connections per server",
     "lost": "Lost leases",
     "overlaps": "Mutual exclusion violations",
     "errors": "Errors",
 }
 """Column headings by metric, in display order. Tables omit metrics that were not measured."""
-LEASE_COLUMNS: Final = {**COLUMNS, "sent_per_s": "Requests per second for each held lock"}
-FAULT_COLUMNS: Final = {**COLUMNS, "cycle_ms": "Acquire/release cycle time during the failure (ms)"}
-NODE_COLUMNS: Final = {
-    "server_cpu_us": "Server CPU time per cycle (µs)",
-    "evalsha": "Lua script calls per cycle",
-    "published": "Pub/Sub messages published per cycle",
-    "net_out_bytes": "Bytes sent by the node per cycle",
-}
-CLUSTER_NODES: Final = 3
-BEGIN_MARKER: Final = "<!-- report: python -m benchmarks page -->"
-END_MARKER: Final = "<!-- end of report -->"
 THRESHOLD_LABELS: Final = {
     **COLUMNS,
     "client_cpu_us": "Client CPU per cycle",
@@ -95,24 +107,6 @@ def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
 
-def render_overview(results: BenchmarkResults) -> str:
-    """Render a table of median values with one row per library."""
-    header = ("Library", *(heading for _, _, heading in OVERVIEW_COLUMNS))
-    return format_table(header, _format_overview_rows(results))
-
-
-def get_measured_libraries(results: BenchmarkResults) -> list[str]:
-    """Return the libraries that have at least one value in the overview table."""
-    return [
-        client
-        for client in LIBRARIES
-        if any(
-            get_summary(results, scenario, client, metric)
-            for scenario, metric, _ in OVERVIEW_COLUMNS
-        )
-    ]
-
-
 def get_summary(
     results: BenchmarkResults, scenario: str, client: str, metric: str
 ) -> MetricSummary | None:
@@ -124,45 +118,16 @@ def get_summary(
 
 
 def get_library_label(client: str) -> str:
-    """Return the library's name, without any suffix such as ", on uvloop"."""
+    """Return the library's name, without any suffix such as ", in threads"."""
     return CLIENTS[client].label.partition(",")[0]
-
-
-def _format_overview_rows(results: BenchmarkResults) -> Iterator[Sequence[str]]:
-    for client in get_measured_libraries(results):
-        summaries = (
-            get_summary(results, scenario, client, metric)
-            for scenario, metric, _ in OVERVIEW_COLUMNS
-        )
-        yield (
-            get_library_label(client),
-            *(format_number(summary.median) if summary else "" for summary in summaries),
-        )
 
 
 def render_report(results: BenchmarkResults) -> str:
     """Render the full report, including the thresholds."""
-    parts = [*results.notes, _render_environment(results), *render_thresholds(results)]
+    parts = [render_environment(results), *render_thresholds(results)]
     for scenario in results.iter_scenarios():
         parts += [f"### {_format_title(results, scenario)}", *_render_scenario(results, scenario)]
     return "\n\n".join(parts)
-
-
-def render_docs_section(results: BenchmarkResults) -> str:
-    """Render the overview table, followed by the details in collapsed sections."""
-    sections = (
-        _render_details(_format_title(results, scenario), _render_scenario(results, scenario))
-        for scenario in results.iter_scenarios()
-    )
-    details = _render_details(
-        "Full results and test environment", [_render_environment(results), *sections]
-    )
-    return "\n\n".join([*results.notes, render_overview(results), details])
-
-
-def _render_details(title: str, parts: Iterable[str]) -> str:
-    body = "\n\n".join(parts)
-    return f'<details markdown="1"><summary>{title}</summary>\n\n{body}\n\n</details>'
 
 
 def _format_title(results: BenchmarkResults, scenario: str) -> str:
@@ -171,40 +136,50 @@ def _format_title(results: BenchmarkResults, scenario: str) -> str:
 
 
 def update_page(page: Path, results: BenchmarkResults) -> None:
-    """Replace the text between the report markers in `page`."""
-    report = render_docs_section(results)
-    page.write_text(replace_section(page.read_text(), BEGIN_MARKER, END_MARKER, report))
+    """Replace each generated section of the benchmarks page."""
+    tables = {
+        name: _render_page_table(results, clients, columns)
+        for name, (clients, *columns) in PAGE_TABLES.items()
+    }
+    replace_sections(page, {**tables, "environment": render_environment(results)})
 
 
-def replace_section(text: str, begin: str, end: str, body: str) -> str:
-    """Return `text` with `body` between the two markers. Raises `ValueError` if one is missing."""
-    return f"{text[: text.index(begin)]}{begin}\n\n{body}\n\n{text[text.index(end) :]}"
+def replace_sections(page: Path, sections: Mapping[str, str]) -> None:
+    """Replace the text between each section's markers. Raises `ValueError` if one is missing."""
+    text = page.read_text("utf-8")
+    for name, body in sections.items():
+        begin, end = f"<!-- generated: {name} -->", f"<!-- end: {name} -->"
+        text = f"{text[: text.index(begin)]}{begin}\n\n{body}\n\n{text[text.index(end) :]}"
+    page.write_text(text, "utf-8")
 
 
-def _render_environment(results: BenchmarkResults) -> str:
+def _render_page_table(
+    results: BenchmarkResults, clients: Sequence[str], columns: Sequence[tuple[str, str, str]]
+) -> str:
+    """Render the medians of the clients that were measured, followed by notes on failed runs."""
+    rows = []
+    for client in clients:
+        summaries = [get_summary(results, name, client, metric) for name, metric, _ in columns]
+        if any(summaries):
+            cells = (format_number(summary.median) if summary else "" for summary in summaries)
+            rows.append((CLIENTS[client].label, *cells))
+    table = format_table(("Library", *(heading for _, _, heading in columns)), rows)
+    scenarios = dict.fromkeys(name for name, _, _ in columns)
+    notes = [f"* {name}: {note}" for name in scenarios for note in describe_failures(results, name)]
+    return "\n".join([table, "", *notes]).rstrip()
+
+
+def render_environment(results: BenchmarkResults) -> str:
+    """Render a paragraph that says how and when the results were measured."""
     environment, machine = results.environment, results.environment["machine"]
-    packages = ", ".join(f"{name} {version}" for name, version in environment["packages"].items())
-    hardware = "{cpu}, {cores} cores, {kernel}".format_map(machine)
-    rounds = results.parameters["rounds"]
-    return "\n".join(
-        [
-            f"* Machine: {hardware}",
-            f"* Python: {environment['python']}",
-            f"* Packages: {packages}"
-            + (f", node {environment['node']}" if environment["node"] else ""),
-            f"* Server: {environment['server']}",
-            *_render_excluded_peers(environment.get("excluded", {})),
-            f"* Rounds: {rounds}",
-            f"* Date: {environment['date']}",
-            f"* Commit: {environment['commit']}",
-        ]
+    return (
+        f"These results were measured on {environment['date'][:10]} at commit "
+        f"{environment['commit'][:7]}{environment['commit'][40:]}, "
+        f"with {environment['python']} and {environment['server']}. "
+        f"The clients and servers shared one machine ({machine['cpu']}, {machine['cores']} cores), "
+        f"whose load average was {machine['load']:.1f} at the start. "
+        f"The number of rounds was {results.rounds}."
     )
-
-
-def _render_excluded_peers(reasons: Mapping[str, str]) -> Iterator[str]:
-    if reasons:
-        yield "* These Redlock libraries were evaluated but left out of the tables:"
-        yield from (f"    * `{name}` {reason}." for name, reason in reasons.items())
 
 
 def render_thresholds(results: BenchmarkResults) -> Iterator[str]:
@@ -261,16 +236,10 @@ def _render_scenario(results: BenchmarkResults, scenario: str) -> Iterator[str]:
         if any(metric in _get_metric_names(results, scenario, client) for client in measured)
     ]
     if measured:
-        headings = COLUMNS
-        if scenario.startswith("leases"):
-            headings = LEASE_COLUMNS
-        elif scenario.startswith("fault"):
-            headings = FAULT_COLUMNS
-        header = ("Client", *(headings[column] for column in columns))
+        header = ("Client", *(COLUMNS[column] for column in columns))
         yield format_table(
             header, (_format_client_cells(results, scenario, name, columns) for name in measured)
         )
-    yield from _render_cluster_table(results, scenario, measured)
     notes = [*describe_failures(results, scenario), *_describe_skipped(results, scenario)]
     if notes:
         yield "\n".join(f"* {note}" for note in notes)
@@ -286,31 +255,6 @@ def _format_client_cells(
 ) -> Sequence[str]:
     summaries = (results.summarize(scenario, client, column) for column in columns)
     return (CLIENTS[client].label, *map(_format_median_and_range, summaries))
-
-
-def _render_cluster_table(
-    results: BenchmarkResults, scenario: str, clients: Sequence[str]
-) -> Iterator[str]:
-    """Yield a table of the cost per cycle on each cluster node, if the scenario has a cluster."""
-    if any("node0_evalsha" in _get_metric_names(results, scenario, client) for client in clients):
-        header = ("Client", "Redis Cluster node", *NODE_COLUMNS.values())
-        yield (
-            "The next table shows the load on each node of the cluster. Node 1 stores all keys of "
-            "the lock, and therefore runs every lock operation."
-        )
-        yield format_table(header, _format_node_cells(results, scenario, clients))
-
-
-def _format_node_cells(
-    results: BenchmarkResults, scenario: str, clients: Sequence[str]
-) -> Iterator[Sequence[str]]:
-    for client in clients:
-        for node in range(CLUSTER_NODES):
-            names = [f"node{node}_{metric}" for metric in NODE_COLUMNS]
-            summaries = (results.summarize(scenario, client, name) for name in names)
-            role = "stores the lock" if node == 0 else "does not store the lock"
-            node_label = f"Node {node + 1} ({role})"
-            yield (CLIENTS[client].label, node_label, *map(_format_median_and_range, summaries))
 
 
 def describe_failures(results: BenchmarkResults, scenario: str) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""The style that all charts share, and the chart of the longest wait for a contended lock."""
+"""The chart of the longest wait for a contended lock."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from ..harness.results import BenchmarkResults
-from .markdown import get_library_label, get_measured_libraries, get_summary
+from .markdown import LIBRARIES, get_library_label, get_summary
 
 COLORS: Final = {
     "paper": "#ffffff", "text": "#1f2430", "grid": "#dde1e8",
@@ -30,10 +30,7 @@ _STYLE: Final[dict[Any, Any]] = {
     "svg.fonttype": "none",
     "svg.hashsalt": "aiodlock",
     "font.size": 11,
-    "axes.titlesize": 11,
     "axes.edgecolor": COLORS["grid"],
-    "grid.color": COLORS["grid"],
-    "legend.frameon": False,
     **dict.fromkeys(("figure.facecolor", "axes.facecolor"), COLORS["paper"]),
     **dict.fromkeys(
         ("text.color", "axes.labelcolor", "xtick.color", "ytick.color"), COLORS["text"]
@@ -44,13 +41,13 @@ _STYLE: Final[dict[Any, Any]] = {
 
 
 @contextmanager
-def draw_chart(path: Path, title: str, *, columns: int = 1) -> Iterator[list[Axes]]:
-    """Yield the panels of a new chart, and then save it as an SVG with a light and a dark theme."""
+def _draw_chart(path: Path, title: str) -> Iterator[Axes]:
+    """Yield the axes of a new chart, and then save it as an SVG with a light and a dark theme."""
     with mpl.rc_context(_STYLE):
         figure = Figure(figsize=(6.6, 3.3))
         figure.set_layout_engine("constrained", w_pad=0.15, h_pad=0.08)
         figure.suptitle(title, fontweight="bold")
-        yield list(figure.subplots(ncols=columns, squeeze=False)[0])
+        yield figure.subplots()
         buffer = io.StringIO()
         metadata = {"Title": title, **dict.fromkeys(("Date", "Creator", "Format", "Type"))}
         figure.savefig(buffer, format="svg", metadata=metadata)
@@ -69,7 +66,7 @@ def write_plots(results: BenchmarkResults, directory: Path) -> list[Path]:
     """Write the chart of the longest wait, if its scenario was measured. Return the paths."""
     waits_s = {
         client: summary.median / 1000
-        for client in get_measured_libraries(results)
+        for client in LIBRARIES
         if (summary := get_summary(results, "handoff-100", client, "longest_wait_ms"))
     }
     if not waits_s:
@@ -77,7 +74,7 @@ def write_plots(results: BenchmarkResults, directory: Path) -> list[Path]:
     clients = sorted(waits_s, key=waits_s.__getitem__, reverse=True)
     values = [waits_s[client] for client in clients]
     path = directory / "longest-wait.svg"
-    with draw_chart(path, "Longest wait with 100 tasks competing for one lock") as (axes,):
+    with _draw_chart(path, "Longest wait with 100 tasks competing for one lock") as axes:
         colors = [COLORS["aiodlock" if client == "aiodlock" else "others"] for client in clients]
         bars = axes.barh(list(map(get_library_label, clients)), values, height=0.7, color=colors)
         axes.bar_label(bars, [f"{wait:.{1 if wait >= 1 else 2}f} s" for wait in values], padding=5)

@@ -5,23 +5,18 @@ from __future__ import annotations
 import argparse
 import asyncio
 import functools
-import os
-import subprocess
 import sys
-import tempfile
 from pathlib import Path
 from typing import Final
 
-from ..adapters.registry import REFERENCE_PATH_VARIABLE
 from ..harness.environment import ROOT
 from ..harness.results import BenchmarkResults
 from ..harness.runner import BenchmarkPlan, run_benchmarks
-from ..scenarios import select_scenarios
-from .plots import write_plots
-from .scenarios import ROUNDS, SCENARIOS
-from .tables import render_sections, update_page
+from ..scenarios import ROUNDS, select_scenarios
+from .scenarios import SCENARIOS
+from .tables import render_criteria, render_sections, update_page
 
-DATA_DIRECTORY: Final = ROOT / "docs/benchmarks"
+RESULTS: Final = ROOT / "docs/benchmarks/scaling.json"
 PAGE: Final = ROOT / "docs/operations/scaling.md"
 
 
@@ -35,13 +30,11 @@ def main() -> None:
         help="scenarios to run, by name or by the prefix before a dash: "
         + ", ".join(scenario.name for scenario in SCENARIOS),
     )
-    parser.add_argument(
-        "--reference", metavar="COMMIT", help="compare the uncontended CPU time with this commit"
-    )
+    parser.add_argument("--rounds", type=int, default=ROUNDS, help="default: %(default)s")
     parser.add_argument("--out", type=Path, help="save the results to this JSON file")
     parser.add_argument("--load", type=Path, help="use these saved results instead of measuring")
     parser.add_argument(
-        "--docs", action="store_true", help="update the documentation's results, plots and tables"
+        "--docs", action="store_true", help="update the documentation's results and tables"
     )
     options = parser.parse_args()
     try:
@@ -51,29 +44,17 @@ def main() -> None:
     if options.load:
         results = BenchmarkResults.load(options.load)
     else:
-        results = _measure(BenchmarkPlan(scenarios, ROUNDS), options.reference)
+        plan = BenchmarkPlan(scenarios, options.rounds)
+        results = asyncio.run(run_benchmarks(plan, functools.partial(print, file=sys.stderr)))
     if options.out:
         results.save(options.out)
     if options.docs:
-        results.save(path := DATA_DIRECTORY / "scaling.json")
+        results.save(RESULTS)
         # Reload, so that the page matches the rounded values in the file.
-        results = BenchmarkResults.load(path)
+        results = BenchmarkResults.load(RESULTS)
         update_page(PAGE, results)
-        write_plots(results, DATA_DIRECTORY)
-    for name, body in render_sections(results).items():
+    for name, body in {**render_sections(results), "criteria": render_criteria(results)}.items():
         sys.stdout.write(f"### {name}\n\n{body}\n\n")
-
-
-def _measure(plan: BenchmarkPlan, reference: str | None) -> BenchmarkResults:
-    with tempfile.TemporaryDirectory(prefix="aiodlock-") as directory:
-        if reference:
-            archive = subprocess.check_output(["git", "archive", reference, "aiodlock"], cwd=ROOT)
-            subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
-            os.environ[REFERENCE_PATH_VARIABLE] = directory
-        results = asyncio.run(run_benchmarks(plan, functools.partial(print, file=sys.stderr)))
-    if reference:
-        results.notes.append(f"The reference commit was {reference}.")
-    return results
 
 
 if __name__ == "__main__":

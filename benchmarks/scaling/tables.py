@@ -13,7 +13,8 @@ from ..report.markdown import (
     format_number,
     format_table,
     get_library_label,
-    replace_section,
+    render_environment,
+    replace_sections,
 )
 from ..thresholds import MISSED, NOT_MEASURED, evaluate_threshold
 from .scenarios import CRITERIA
@@ -23,7 +24,6 @@ _TABLES: Final = {
     "waiters": {
         "cycles_per_s": "Acquisitions per second",
         "sent": "Requests per acquisition",
-        "evalsha": "Lua script calls per acquisition",
         "unserved": "Tasks that did not get the lock within the time limit",
     },
     "burst": {
@@ -40,10 +40,10 @@ _TABLES: Final = {
         "node_cpu_us": "CPU time per node, per acquisition (µs)",
         "node_evalsha": "Lua script calls per node, per acquisition",
         "node_bus_messages": "Messages received from other nodes, per acquisition",
-        "node_bus_bytes": "Bytes received from other nodes, per acquisition",
     },
 }
 """The column headings by metric, for each group of scenarios."""
+_PROBLEMS: Final = {"overlaps": "two tasks held a lock at once", "lost": "a lease was lost"}
 _TARGET_LOCKS_PER_S: Final = 1_000_000
 _TARGET_UTILIZATION: Final = 0.5
 
@@ -53,20 +53,19 @@ def render_sections(results: BenchmarkResults) -> dict[str, str]:
     return {
         **{group: _render_group(results, group, columns) for group, columns in _TABLES.items()},
         "estimate": _render_estimate(results),
-        "environment": _render_environment(results),
-        "criteria": format_table(
-            ("Scenario and metric", "Measured value", "Required value", "Result"),
-            format_criteria(results),
-        ),
+        "environment": render_environment(results),
     }
+
+
+def render_criteria(results: BenchmarkResults) -> str:
+    """Render a table that shows which criteria the results meet."""
+    header = ("Scenario and metric", "Measured value", "Required value", "Result")
+    return format_table(header, format_criteria(results))
 
 
 def update_page(page: Path, results: BenchmarkResults) -> None:
     """Replace each generated section of `page`."""
-    text = page.read_text()
-    for name, body in render_sections(results).items():
-        text = replace_section(text, f"<!-- generated: {name} -->", f"<!-- end: {name} -->", body)
-    page.write_text(text)
+    replace_sections(page, render_sections(results))
 
 
 def _render_group(results: BenchmarkResults, group: str, columns: Mapping[str, str]) -> str:
@@ -75,10 +74,13 @@ def _render_group(results: BenchmarkResults, group: str, columns: Mapping[str, s
         return _NO_RESULTS
     table = format_table(("Scenario", *columns.values()), _format_runs(results, scenarios, columns))
     notes = [f"* {name}: {note}" for name in scenarios for note in describe_failures(results, name)]
+    runs = [run for run in results.runs if run.scenario in scenarios]
+    # A median hides a failure that occurs in only one round.
     notes += [
-        f"* {run.scenario}: two tasks held a lock at once, {run.metrics['overlaps']:g} times."
-        for run in results.runs
-        if run.scenario in scenarios and run.metrics.get("overlaps")
+        f"* {run.scenario}: {problem} in round {run.round}."
+        for run in runs
+        for metric, problem in _PROBLEMS.items()
+        if run.metrics.get(metric)
     ]
     return "\n".join([table, "", *notes]).rstrip()
 
@@ -139,15 +141,3 @@ def _render_estimate(results: BenchmarkResults) -> str:
         ),
     )
     return format_table(header, rows)
-
-
-def _render_environment(results: BenchmarkResults) -> str:
-    environment, machine = results.environment, results.environment["machine"]
-    summary = (
-        f"These results were measured on {environment['date'][:10]} at commit "
-        f"{environment['commit'][:7]}{environment['commit'][40:]}, "
-        f"with {environment['python']} and {environment['server']}. "
-        f"The clients and servers shared one machine ({machine['cpu']}, {machine['cores']} cores), "
-        f"whose load average was {machine['load']:.1f} at the start."
-    )
-    return "\n\n".join([summary, *results.notes])

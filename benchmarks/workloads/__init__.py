@@ -9,9 +9,8 @@ from typing import Any, Final
 from ..adapters import LockAdapter, WorkerConfig
 from ..harness.worker_process import ParentChannel
 from .contended import run_contended
-from .held_leases import run_client_memory, run_held_leases, run_lock_memory
-from .idle_waiters import run_idle_waiters, run_queue_memory
-from .node_failure import run_node_failure
+from .held_leases import run_held_leases
+from .idle_waiters import run_idle_waiters
 from .scaling import run_burst, run_distinct_names, run_many_contended
 from .uncontended import run_uncontended
 
@@ -20,15 +19,10 @@ WORKLOADS: Final[
 ] = {
     "uncontended": run_uncontended,
     "contended": run_contended,
-    "node_failure": run_node_failure,
     "idle_waiters": run_idle_waiters,
-    "queue_memory": run_queue_memory,
     "held_leases": run_held_leases,
-    "lock_memory": run_lock_memory,
-    "client_memory": run_client_memory,
     "burst": run_burst,
-    "bystander_one": partial(run_burst, has_bystander=True),
-    "bystander_distinct": partial(run_burst, has_bystander=True, is_distinct=True),
+    "bystander": partial(run_burst, has_bystander=True),
     "distinct_names": run_distinct_names,
     "many_contended": run_many_contended,
 }

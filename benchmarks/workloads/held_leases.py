@@ -1,11 +1,10 @@
-"""Workloads that hold many leases at once."""
+"""Workload that holds many leases at once."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
 import time
-import tracemalloc
 from pathlib import Path
 from typing import Any
 
@@ -17,10 +16,6 @@ from ..harness.worker_process import ParentChannel
 
 ACQUIRE_BATCH_SIZE = 100
 TICK_S = 0.005
-SETTLE_TTLS = 1.2
-"""After this many TTLs, every lease has been extended and has allocated the memory for that."""
-BUFFER_SHRINK_DELAY_S = 3.0
-"""Time for the server to shrink its unused client buffers."""
 EXISTS_BATCH_SIZE = 1000
 PAGE_KB = 4
 
@@ -52,41 +47,6 @@ async def run_held_leases(
     }
 
 
-async def run_lock_memory(
-    adapter: LockAdapter, config: WorkerConfig, channel: ParentChannel
-) -> dict[str, Any]:
-    """Acquire many locks between the two server snapshots, to measure server memory per lock."""
-    await _acquire_many(adapter, config, count=ACQUIRE_BATCH_SIZE, prefix="warm")
-    await asyncio.sleep(BUFFER_SHRINK_DELAY_S)
-    await channel.signal_ready()
-    leases = await _acquire_many(adapter, config)
-    await asyncio.sleep(BUFFER_SHRINK_DELAY_S)
-    await channel.signal_done()
-    return {"lost": await _count_lost(adapter, config, leases), "errors": {}}
-
-
-async def run_client_memory(
-    adapter: LockAdapter, config: WorkerConfig, channel: ParentChannel
-) -> dict[str, Any]:
-    """Measure client memory per lease with tracemalloc."""
-    await _acquire_many(adapter, config, count=ACQUIRE_BATCH_SIZE, prefix="warm")
-    await channel.signal_ready()
-    gc.collect()
-    tracemalloc.start()
-    before_bytes, _ = tracemalloc.get_traced_memory()
-    leases = await _acquire_many(adapter, config)
-    await asyncio.sleep(SETTLE_TTLS * config.ttl_s)
-    gc.collect()
-    after_bytes, _ = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
-    await channel.signal_done()
-    return {
-        "traced_kb": (after_bytes - before_bytes) / config.tasks / 1024,
-        "lost": await _count_lost(adapter, config, leases),
-        "errors": {},
-    }
-
-
 async def _acquire_many(
     adapter: LockAdapter, config: WorkerConfig, count: int | None = None, prefix: str = "lease"
 ) -> list[tuple[str, Any]]:
@@ -95,7 +55,6 @@ async def _acquire_many(
     leases: list[tuple[str, Any]] = []
     for start in range(0, len(names), ACQUIRE_BATCH_SIZE):
         batch = names[start : start + ACQUIRE_BATCH_SIZE]
-        # This also works for blocking adapters, whose calls then run one after another.
         acquired = await asyncio.gather(
             *(adapter.create_handle(name, config.ttl_s).acquire() for name in batch)
         )

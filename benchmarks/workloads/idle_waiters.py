@@ -1,4 +1,4 @@
-"""Workloads in which tasks wait for a lock that is never released."""
+"""Workload in which tasks wait for a lock that is never released."""
 
 from __future__ import annotations
 
@@ -32,18 +32,6 @@ async def run_idle_waiters(
         "overlaps": waiters.acquired_count,
         "errors": dict(waiters.pool.errors),
     }
-
-
-async def run_queue_memory(
-    adapter: LockAdapter, config: WorkerConfig, channel: ParentChannel
-) -> dict[str, Any]:
-    """Start the waiters between the two server snapshots, to measure server memory per waiter."""
-    waiters = await _WaiterGroup.create(adapter, config)
-    await channel.signal_ready()
-    waiters.start()
-    await asyncio.sleep(SETTLE_S)
-    await channel.signal_done()
-    return {"overlaps": waiters.acquired_count, "errors": dict(waiters.pool.errors)}
 
 
 class _WaiterGroup:

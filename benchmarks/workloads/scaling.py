@@ -65,15 +65,14 @@ async def run_burst(
     config: WorkerConfig,
     channel: ParentChannel,
     *,
-    is_distinct: bool = False,
     has_bystander: bool = False,
 ) -> dict[str, Any]:
     """Start all tasks at once, and let each acquire a lock once. Repeat until the window ends.
 
-    The tasks use one lock, or one lock each if `is_distinct` is true. If `has_bystander` is true,
-    the client also holds an unrelated lease with a short TTL, and reports whether it was lost.
+    The tasks use one lock. If `has_bystander` is true, they use one lock each, and the client also
+    holds an unrelated lease with a short TTL and reports whether it was lost.
     """
-    names = [f"{LOCK_NAME}-{n}" if is_distinct else LOCK_NAME for n in range(config.tasks)]
+    names = [f"{LOCK_NAME}-{n}" if has_bystander else LOCK_NAME for n in range(config.tasks)]
     await _Cycles(adapter, config).run("warm-up")
     await channel.signal_ready()
     bystander = adapter.create_handle("bystander", BYSTANDER_TTL_S)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,7 @@ from benchmarks.harness.environment import ROOT
 from benchmarks.harness.metrics import HoldInterval
 from benchmarks.harness.results import BenchmarkResults, RunResult
 from benchmarks.harness.runner import BenchmarkPlan, measure_scenario, run_benchmarks
-from benchmarks.report.markdown import render_report
+from benchmarks.report import markdown
 from benchmarks.scaling import tables
 from benchmarks.scenarios import Scenario
 
@@ -64,7 +65,7 @@ async def test_short_run_saves_valid_results(tmp_path: Path) -> None:
     assert expected_keys <= set(saved["environment"])
     assert saved["parameters"]["scenarios"]["handoff-2"]["window_s"] == 0.3
     assert len(progress) == 2
-    assert "aiodlock, using `acquire()` and `release()`" in render_report(loaded)
+    assert "| redis-py Lock |" in markdown.render_report(loaded)
 
 
 async def test_run_without_a_lock_shows_overlaps() -> None:
@@ -76,7 +77,7 @@ async def test_run_without_a_lock_shows_overlaps() -> None:
 
 async def test_burst_counts_unserved_tasks_and_checks_the_unrelated_lease() -> None:
     """The second burst has too little time to serve its tasks."""
-    scenario = Scenario("burst", "", "bystander_one", 200, (), time_limit_s=30)
+    scenario = Scenario("burst", "", "bystander", 200, (), time_limit_s=30)
     served = (await measure_scenario(scenario, "aiodlock", window_s=0, warm_up_s=0)).metrics
     assert [served[name] for name in ("unserved", "lost", "overlaps", "errors")] == [0, 0, 0, 0]
     assert served["evalsha"] >= 2
@@ -88,40 +89,45 @@ async def test_burst_counts_unserved_tasks_and_checks_the_unrelated_lease() -> N
 def test_scaling_criteria_are_reported_as_met_or_missed() -> None:
     runs = [
         RunResult("waiters-100", "aiodlock", 1, {"cycles_per_s": 1000}),
-        RunResult("waiters-100000", "aiodlock", 1, {"cycles_per_s": 499, "unserved": 0}),
-        RunResult("names-1000000", "aiodlock", 1, failure="timed out"),
+        RunResult("waiters-10000", "aiodlock", 1, {"cycles_per_s": 499, "unserved": 0}),
+        RunResult("names-100000", "aiodlock", 1, failure="timed out"),
     ]
     rows = tables.format_criteria(BenchmarkResults({}, {}, {}, runs))
     statuses = {description: status for description, _, _, status in rows}
-    assert statuses["100,000 waiters: tasks that did not get the lock in time"] == "met"
-    assert statuses["100,000 waiters: throughput, relative to 100 waiters"] == "missed"
+    assert statuses["10,000 waiters: tasks that did not get the lock in time"] == "met"
+    assert statuses["10,000 waiters: throughput, relative to 100 waiters"] == "missed"
     assert (
-        statuses["1,000,000 names: server memory in use afterward (MB)"]
-        == "missed (the run failed)"
+        statuses["100,000 names: server memory in use afterward (MB)"] == "missed (the run failed)"
     )
-    assert statuses["100,000 waiters: script calls per acquisition"] == "not measured"
+    assert statuses["10,000 waiters: script calls per acquisition"] == "not measured"
 
 
-def test_scaling_page_matches_the_saved_results(tmp_path: Path) -> None:
-    page = ROOT / "docs/operations/scaling.md"
-    copy = Path(shutil.copy(page, tmp_path))
-    tables.update_page(copy, BenchmarkResults.load(ROOT / "docs/benchmarks/scaling.json"))
-    assert copy.read_text() == page.read_text()
+@pytest.mark.parametrize(
+    ("page", "data", "update_page"),
+    [
+        ("benchmarks.md", "results.json", markdown.update_page),
+        ("operations/scaling.md", "scaling.json", tables.update_page),
+    ],
+)
+def test_page_matches_the_saved_results(
+    page: str, data: str, update_page: Callable[[Path, BenchmarkResults], None], tmp_path: Path
+) -> None:
+    copy = Path(shutil.copy(ROOT / "docs" / page, tmp_path))
+    update_page(copy, BenchmarkResults.load(ROOT / "docs/benchmarks" / data))
+    assert copy.read_bytes() == (ROOT / "docs" / page).read_bytes()
 
 
-def test_scaling_plots_are_reproducible_and_have_a_dark_theme(tmp_path: Path) -> None:
+def test_chart_is_reproducible_and_has_a_dark_theme(tmp_path: Path) -> None:
     # The quick tests also import this module, and they run without matplotlib.
-    from benchmarks.scaling.plots import write_plots
+    from benchmarks.report.plots import write_plots
 
-    results = BenchmarkResults.load(ROOT / "docs/benchmarks/scaling.json")
+    results = BenchmarkResults.load(ROOT / "docs/benchmarks/results.json")
+    (path,) = write_plots(results, tmp_path)
+    svg = path.read_text()
     write_plots(results, tmp_path)
-    plots = {path: path.read_text() for path in tmp_path.iterdir()}
-    write_plots(results, tmp_path)
-    assert len(plots) == 3
-    for path, svg in plots.items():
-        assert path.read_text() == svg
-        assert "prefers-color-scheme: dark" in svg
-        assert ": #" not in svg.partition("</style>")[2], "a color ignores the theme"
+    assert path.read_text() == svg
+    assert "prefers-color-scheme: dark" in svg
+    assert ": #" not in svg.partition("</style>")[2], "a color ignores the theme"
 
 
 @pytest.mark.timeout(600)  # Each step of a scenario has its own limit, whose error names the step.
