@@ -19,9 +19,9 @@ pytestmark = pytest.mark.realtime
 async def test_ls_shows_number_of_holders(cli: CliRunner, locks: LockClient) -> None:
     """Each lock gets one line. The number of permits is the one that the holders configured."""
     pool = locks.semaphore("pool", permits=3)
-    async with locks.reader("doc"), locks.reader("doc"), locks.writer("w"), pool, pool:
+    async with locks.read_lock("doc"), locks.read_lock("doc"), locks.write_lock("w"), pool, pool:
         result = await cli("ls")
-        doc, many, writer = (await cli("ls", "--json")).json["names"]
+        doc, many, writer = (await cli("ls", "--json")).json["locks"]
     lines = result.out.splitlines()[2:]
     kinds = ["2 readers", "2 of 3 permits", "writer"]
     assert [kind in line for kind, line in zip(kinds, lines, strict=True)] == [True] * 3
@@ -33,24 +33,24 @@ async def test_ls_shows_number_of_holders(cli: CliRunner, locks: LockClient) -> 
 async def test_show_reports_access_mode_of_holders_and_waiters(
     cli: CliRunner, locks: LockClient, make_client: MakeClient
 ) -> None:
-    """A downgraded writer is shown as reading."""
-    async with locks.writer("doc") as lease, queued_waiter(make_client().writer("doc")):
+    """A downgraded writer is shown as a reader."""
+    async with locks.write_lock("doc") as lease, queued_waiter(make_client().write_lock("doc")):
         await lease.downgrade()
-        async with queued_waiter(make_client().reader("doc")):
+        async with queued_waiter(make_client().read_lock("doc")):
             result, text = await cli("show", "doc", "--json"), await cli("show", "doc")
     (holder,) = result.json["holders"]
-    assert (holder["access"], holder["fencing_token"]) == ("reading", lease.fencing_token)
+    assert (holder["access"], holder["fencing_token"]) == ("read", lease.fencing_token)
     assert 0 <= holder["held_for"] < COMMAND_TIMEOUT_S
     lines = text.out.splitlines()
-    assert ", reading" in next(line for line in lines if line.startswith("holder"))
-    assert [line.split()[2] for line in lines[-2:]] == ["writing", "reading"]
+    assert ", read lock" in next(line for line in lines if line.startswith("holder"))
+    assert [line.split()[2] for line in lines[-2:]] == ["write", "read"]
     assert lease.owner_token not in result.out + text.out
 
 
 async def test_ls_lists_semaphore_with_only_waiters(cli: CliRunner, redis: Redis) -> None:
     """The holder has expired, and the waiter has not polled yet."""
     await redis.zadd("aiodlock:{pool}:queue", {f"{CLIENT_1}:1s3": 1})
-    (only,) = (await cli("ls", "--json")).json["names"]
+    (only,) = (await cli("ls", "--json")).json["locks"]
     assert (only["kind"], only["held"], only["permits"]) == ("semaphore", False, 3)
     assert "0 of 3 permits" in (await cli("ls")).out
 
@@ -77,9 +77,9 @@ async def test_breaking_all_readers_admits_writer(
     cli: CliRunner, locks: LockClient, make_client: MakeClient
 ) -> None:
     """The output has the number of broken leases and the new holder."""
-    lock = locks.reader("doc", auto_extend=False)
+    lock = locks.read_lock("doc", auto_extend=False)
     readers = [await lock.acquire() for _ in range(3)]
-    async with queued_waiter(make_client(label="next").writer("doc")) as task:
+    async with queued_waiter(make_client(label="next").write_lock("doc")) as task:
         result = await cli("break", "doc", "--yes", "--json")
         writer = await asyncio.wait_for(task, COMMAND_TIMEOUT_S)
     assert result.code == 0
@@ -87,7 +87,7 @@ async def test_breaking_all_readers_admits_writer(
     assert {each["fencing_token"] for each in result.json["broken"]} == {
         lease.fencing_token for lease in readers
     }
-    assert result.json["now"]["fencing_token"] == writer.fencing_token
+    assert result.json["lock"]["fencing_token"] == writer.fencing_token
     for lease in readers:
         await lease.release()
 
@@ -97,8 +97,8 @@ async def test_readers_on_quorum_can_be_shown_and_broken(
 ) -> None:
     urls = nodes.urls[:3]
     url_args = [word for url in urls for word in ("--url", url)]
-    async with LockClient.quorum(urls) as locks:
-        lock = locks.reader("doc", auto_extend=False)
+    async with LockClient.redlock(urls) as locks:
+        lock = locks.read_lock("doc", auto_extend=False)
         readers = [await lock.acquire() for _ in range(2)]
         result = await cli("show", "doc", "--json", *url_args)
         assert {each["fencing_token"] for each in result.json["holders"]} == {

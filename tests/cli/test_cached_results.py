@@ -44,7 +44,7 @@ def quote(locks: LockClient, name: str) -> Quote:
     """A cached function that returns how often it has run."""
     runs = itertools.count(1)
 
-    @locks.once(name, keep=86_400)
+    @locks.once(name, result_ttl=86_400)
     async def get_quote() -> int:
         return next(runs)
 
@@ -95,7 +95,7 @@ async def test_show_reports_a_result_and_break_discards_it(
     assert await quote() == 1
     broken = await cli("break", name, "--yes", "--json")
     assert (broken.code, broken.json["discarded_result"]) == (0, True)
-    assert broken.json["now"]["result_ttl_left"] is None
+    assert broken.json["lock"]["result_ttl_left"] is None
     assert "discarded the cached result" in broken.err
     assert (await cli("break", name, "--yes")).code == 3
     assert await quote() == 2
@@ -113,7 +113,7 @@ async def test_break_discards_the_result_of_a_call_that_finishes_just_before_it(
     has_started, may_finish = asyncio.Event(), asyncio.Event()
     loop, break_lease = asyncio.get_running_loop(), LockInspector.break_lease
 
-    @locks.once(name, keep=86_400)
+    @locks.once(name, result_ttl=86_400)
     async def get_quote() -> str:
         has_started.set()
         await may_finish.wait()
@@ -134,7 +134,7 @@ async def test_break_discards_the_result_of_a_call_that_finishes_just_before_it(
     if uses_cli:
         broken = await CliRunner(capsys, monkeypatch, url)("break", name, "--yes", "--json")
         assert (broken.code, broken.json["discarded_result"]) == (0, True)
-        assert broken.json["now"]["result_ttl_left"] is None
+        assert broken.json["lock"]["result_ttl_left"] is None
     else:
         assert await locks.lock(name).break_lock()
     assert await call == "outdated"

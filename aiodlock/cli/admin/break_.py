@@ -52,7 +52,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         " errors, such as unrelated data in the lock's key; 77 if permission is denied.",
     )
     parser.add_argument("name", metavar="NAME", help="lock name")
-    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
     parser.add_argument(
         "--fencing-token",
         type=int,
@@ -193,7 +193,7 @@ def _print_json_result(
         {
             "broken": entries,
             "discarded_result": discarded_result,
-            "now": full_report_to_json(report),
+            "lock": full_report_to_json(report),
         }
     )
 
@@ -201,7 +201,7 @@ def _print_json_result(
 async def _break_lease(admin: AdminClient, name: str, lease: HolderRecord) -> bool:
     """Force-release this specific lease. Return False if it had already ended."""
     name = LiteralName(name)
-    lock = admin.locks.lock(name) if lease.access is None else admin.locks.reader(name)
+    lock = admin.locks.lock(name) if lease.access is None else admin.locks.read_lock(name)
     if lease.fencing_token is not None:
         return await lock.break_lock(fencing_token=lease.fencing_token)
     # A lock that was acquired by another library has no fencing token, so identify the lease by the

@@ -194,7 +194,7 @@ async def test_session_expiry_loses_all_its_leases(harness: ZooKeeperHarness) ->
     waiter = asyncio.create_task(acquire_and_release(locks))
     await wait_until(lambda: has_waiters(other_locks, 1))
     network.black_hole()
-    async with other_locks.all("a", "b", wait_timeout=30):
+    async with other_locks.multi_lock("a", "b", wait_timeout=30):
         assert [lease.state for lease in leases] == ["lost", "lost"]
         network.proxy.heal(deliver=False)
         await wait_until(lambda: has_waiters(other_locks, 1))
@@ -212,9 +212,9 @@ async def test_failed_job_backs_off_on_every_instance(harness: ZooKeeperHarness)
 
     retry = Backoff(initial=0.4, maximum=0.4)
     await asyncio.gather(
-        *(locks.run("a", work, retry=retry) for locks in await new_client_pair(harness))
+        *(locks.run_job("a", work, retry=retry) for locks in await new_client_pair(harness))
     )
-    least_s = min(retry.pause(0, 0), retry.pause(0, 1))
+    least_s = retry.initial * (1 - retry.jitter)
     assert min(b - a for a, b in itertools.pairwise(starts[:4])) >= least_s > 0
     assert await harness.leftovers() == []
 
@@ -499,7 +499,7 @@ async def test_doctor_reports_each_problem(
     url = harness.url.replace("//", f"//127.0.0.1:{_find_free_port()},")
     cli = CliRunner(capsys, monkeypatch, url)
     result = await cli("doctor", "--json")
-    kinds = {finding["kind"] for finding in result.json["findings"]}
+    kinds = {finding["id"] for finding in result.json["findings"]}
     assert kinds >= {"zookeeper-server-down", "zookeeper-few-servers", "zookeeper-no-user"}
     result = await cli("doctor", "--ttl", "60", "--json")
-    assert (result.code, result.json["findings"][0]["kind"]) == (2, "refused")
+    assert (result.code, result.json["findings"][0]["id"]) == (2, "refused")
