@@ -15,47 +15,59 @@ LIBRARIES: Final = (
     *("aiodlock", "redis-py", "fifo", "python-redis-lock", "pottery", "coredis"),
     *("redis-lock-py", "node-redlock"),
 )
-PAGE_TABLES: Final = {
+PAGE_TABLES: Final[dict[str, tuple[Sequence[str], list[tuple[str, str, str]]]]] = {
     "uncontended": (
         LIBRARIES,
-        ("cycle-1", "client_cpu_us", "Client CPU time per cycle, 1 task (µs)"),
-        ("cycle-1", "server_cpu_us", "Server CPU time per cycle, 1 task (µs)"),
-        ("cycle-100", "cycles_per_s", "Cycles per second, 100 tasks"),
-        ("cycle-100", "server_cpu_us", "Server CPU time per cycle, 100 tasks (µs)"),
+        [
+            ("cycle-1", "client_cpu_us", "Client CPU time per cycle, 1 task (µs)"),
+            ("cycle-1", "server_cpu_us", "Server CPU time per cycle, 1 task (µs)"),
+            ("cycle-100", "cycles_per_s", "Cycles per second, 100 tasks"),
+            ("cycle-100", "server_cpu_us", "Server CPU time per cycle, 100 tasks (µs)"),
+        ],
     ),
     "contended": (
         LIBRARIES,
-        ("handoff-100", "longest_wait_ms", "Longest wait (ms)"),
-        ("handoff-100", "server_cpu_us", "Server CPU time per cycle (µs)"),
-        ("handoff-100", "connections", "Connections"),
-        ("idle-100", "sent_per_s", "Requests per second from each waiter"),
-        ("handoff-100", "handoff_median_ms", "Hand-off latency (ms)"),
-        ("processes", "handoff_median_ms", "Hand-off latency, 20 tasks in 4 processes (ms)"),
+        [
+            ("handoff-100", "longest_wait_ms", "Longest wait (ms)"),
+            ("handoff-100", "server_cpu_us", "Server CPU time per cycle (µs)"),
+            ("handoff-100", "connections", "Connections"),
+            ("idle-100", "sent_per_s", "Requests per second from each waiter"),
+            ("handoff-100", "handoff_median_ms", "Hand-off latency (ms)"),
+            ("processes", "handoff_median_ms", "Hand-off latency, 20 tasks in 4 processes (ms)"),
+        ],
     ),
     "blocking": (
         BLOCKING_CLIENTS,
-        ("threads-1", "cycles_per_s", "Cycles per second, 1 thread"),
-        ("threads-1", "client_cpu_us", "Client CPU time per cycle, 1 thread (µs)"),
-        ("threads-8", "longest_wait_ms", "Longest wait, 8 threads on one lock (ms)"),
+        [
+            ("threads-1", "cycles_per_s", "Cycles per second, 1 thread"),
+            ("threads-1", "client_cpu_us", "Client CPU time per cycle, 1 thread (µs)"),
+            ("threads-8", "longest_wait_ms", "Longest wait, 8 threads on one lock (ms)"),
+        ],
     ),
     "redlock": (
         (*AIODLOCK_QUORUM_CLIENTS, *QUORUM_PEERS),
-        ("quorum-5", "cycles_per_s", "Cycles per second, 1 task"),
-        ("quorum-5", "client_cpu_us", "Client CPU time per cycle, 1 task (µs)"),
-        ("quorum-5", "server_cpu_us", "CPU time of all servers per cycle, 1 task (µs)"),
-        ("quorum-contended", "longest_wait_ms", "Longest wait, 10 tasks on one lock (ms)"),
+        [
+            ("quorum-5", "cycles_per_s", "Cycles per second, 1 task"),
+            ("quorum-5", "client_cpu_us", "Client CPU time per cycle, 1 task (µs)"),
+            ("quorum-5", "server_cpu_us", "CPU time of all servers per cycle, 1 task (µs)"),
+            ("quorum-contended", "longest_wait_ms", "Longest wait, 10 tasks on one lock (ms)"),
+        ],
     ),
     "options": (
         ("aiodlock", "failover-grace", "max-stall"),
-        ("cycle-100", "client_cpu_us", "Client CPU time per cycle (µs)"),
-        ("cycle-100", "server_cpu_us", "Server CPU time per cycle (µs)"),
+        [
+            ("cycle-100", "client_cpu_us", "Client CPU time per cycle (µs)"),
+            ("cycle-100", "server_cpu_us", "Server CPU time per cycle (µs)"),
+        ],
     ),
     "leases": (
         ("aiodlock",),
-        ("leases-10000", "client_cpu_s_per_s", "Client CPU usage (cores)"),
-        ("leases-10000", "server_cpu_s_per_s", "Server CPU usage (cores)"),
-        ("leases-10000", "resident_kb", "Client memory per lease (kB)"),
-        ("leases-10000", "lost", "Lost leases"),
+        [
+            ("leases-10000", "client_cpu_s_per_s", "Client CPU usage (cores)"),
+            ("leases-10000", "server_cpu_s_per_s", "Server CPU usage (cores)"),
+            ("leases-10000", "resident_kb", "Client memory per lease (kB)"),
+            ("leases-10000", "lost", "Lost leases"),
+        ],
     ),
 }
 """For each table of the page: its clients, then the scenario, metric and heading of each column."""
@@ -139,7 +151,7 @@ def update_page(page: Path, results: BenchmarkResults) -> None:
     """Replace each generated section of the benchmarks page."""
     tables = {
         name: _render_page_table(results, clients, columns)
-        for name, (clients, *columns) in PAGE_TABLES.items()
+        for name, (clients, columns) in PAGE_TABLES.items()
     }
     replace_sections(page, {**tables, "environment": render_environment(results)})
 
@@ -226,7 +238,7 @@ def _format_reference(clients: Sequence[str]) -> str:
 
 
 def _render_scenario(results: BenchmarkResults, scenario: str) -> Iterator[str]:
-    """Yield a scenario's tables, followed by notes on failed and skipped clients."""
+    """Yield a scenario's table, followed by notes on failed and skipped clients."""
     clients = list(dict.fromkeys(run.client for run in results.runs if run.scenario == scenario))
     clients.sort(key=list(CLIENTS).index)
     measured = [client for client in clients if _get_metric_names(results, scenario, client)]
