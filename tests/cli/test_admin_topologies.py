@@ -15,7 +15,7 @@ from rich.text import Text
 from aiodlock import LockClient
 from aiodlock.testing import LockServer
 from tests.support.cli_runner import PROGRAM, CliRunner, PseudoTerminal, get_lock_names
-from tests.support.compat import REDIS_PY_MAJOR
+from tests.support.compat import HAS_CLUSTER_SUPPORT
 from tests.support.internals import ExitCode
 from tests.support.polling import wait_until
 from tests.support.processes.base import PythonProcess
@@ -32,8 +32,8 @@ pytestmark = pytest.mark.deep
 
 @module_fixture
 async def cluster() -> AsyncIterator[LocalCluster]:
-    if REDIS_PY_MAJOR < 8:
-        pytest.skip("locks on a cluster need redis-py 8")
+    if not HAS_CLUSTER_SUPPORT:
+        pytest.skip("locks on a cluster need redis-py 7.4")
     async with redis_servers.start_cluster() as made:
         yield made
 
@@ -60,10 +60,10 @@ async def test_cluster_with_old_redis_py_reports_required_version(
     cluster: LocalCluster, cli: CliRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The error is a message, not a traceback."""
-    monkeypatch.setattr(redis, "__version__", "7.4.1")
+    monkeypatch.setattr(redis, "__version__", "7.3.0")
     result = await cli("ls", "--url", cluster.url)
     assert (result.code, result.out) == (ExitCode.USAGE, "")
-    assert "requires redis-py 8.0 or newer" in result.err
+    assert "requires redis-py 7.4 or newer" in result.err
 
 
 async def test_standalone_url_of_a_cluster_node_suggests_the_cluster_scheme(

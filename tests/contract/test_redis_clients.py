@@ -37,7 +37,7 @@ from tests.backends.redis.harness import (
 )
 from tests.contract.cases import has_waiters
 from tests.contract.redis_clients import CONTRACT_CASES, from_url
-from tests.support.compat import REDIS_PY_MAJOR
+from tests.support.compat import HAS_CLUSTER_SUPPORT, REDIS_PY_VERSION
 from tests.support.internals import get_controller
 from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
 from tests.support.servers import redis as redis_servers
@@ -191,8 +191,9 @@ CLIENT_TYPES: dict[str, HarnessFactory] = {
     "streaming credentials": with_streamed_credentials,
     "minimal permissions": with_minimal_permissions,
 }
-if REDIS_PY_MAJOR >= 8:
+if REDIS_PY_VERSION >= (8, 0):
     CLIENT_TYPES["native RESP3 responses"] = from_redis(legacy_responses=False)
+if HAS_CLUSTER_SUPPORT:
     CLIENT_TYPES["RedisCluster that reads from replicas, RESP2, decoded"] = from_cluster(
         load_balancing_strategy=LoadBalancingStrategy.ROUND_ROBIN, protocol=2, decode_responses=True
     )
@@ -369,9 +370,9 @@ async def test_wrong_password_fails_without_retrying(server: LockServer) -> None
 def test_cluster_with_old_redis_py_reports_required_version(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Only the cluster client requires redis-py 8."""
-    monkeypatch.setattr(redis_py, "__version__", "7.4.1")
-    with pytest.raises(RuntimeError, match=r"requires redis-py 8\.0 or newer, found 7\.4\.1"):
+    """Only the cluster client requires redis-py 7.4."""
+    monkeypatch.setattr(redis_py, "__version__", "7.3.0")
+    with pytest.raises(RuntimeError, match=r"requires redis-py 7\.4 or newer, found 7\.3\.0"):
         LockClient(RedisCluster(host="localhost", port=1))
 
 

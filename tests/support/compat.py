@@ -14,21 +14,22 @@ from redis.asyncio import Redis
 
 from tests.support.internals import NO_DRIVER_INFO_OPTIONS
 
-REDIS_PY_MAJOR: Final = int(redis.__version__.split(".")[0])
+REDIS_PY_VERSION: Final = tuple(map(int, redis.__version__.split(".")[:2]))
+HAS_CLUSTER_SUPPORT: Final = REDIS_PY_VERSION >= (7, 4)
 # redis-py 8.1 skips authentication after its credential provider has raised an error.
 SKIPS_AUTH_AFTER_PROVIDER_ERROR: Final = redis.__version__.startswith("8.1.")
 _REDIS_PARAMETERS: Final = inspect.signature(Redis).parameters
 # redis-py 5.2 has no load balancing strategies, but the cluster tests must be importable.
-ROUND_ROBIN: Final = cluster.LoadBalancingStrategy.ROUND_ROBIN if REDIS_PY_MAJOR >= 8 else None
+ROUND_ROBIN: Final = cluster.LoadBalancingStrategy.ROUND_ROBIN if HAS_CLUSTER_SUPPORT else None
 
 ANYIO_VERSION: Final = tuple(map(int, version("anyio").split(".")[:2]))
 REQUIRES_CLUSTER_SUPPORT: Final = pytest.mark.skipif(
-    REDIS_PY_MAJOR < 8, reason="locks on a cluster need redis-py 8"
+    not HAS_CLUSTER_SUPPORT, reason="locks on a cluster need redis-py 7.4"
 )
 
 
 REQUIRES_REDIS_PY_8: Final = pytest.mark.skipif(
-    REDIS_PY_MAJOR < 8, reason="depends on the behavior of redis-py 8"
+    REDIS_PY_VERSION < (8, 0), reason="depends on the behavior of redis-py 8"
 )
 
 

@@ -87,7 +87,7 @@ def check_client_internals(client: Redis | RedisCluster) -> None:
     names: tuple[str, ...]
     owner: object
     if isinstance(client, RedisCluster):
-        owner, names, oldest = client, CLUSTER_ATTRIBUTES, "8"
+        owner, names, oldest = client, CLUSTER_ATTRIBUTES, "7.4"
     else:
         owner, oldest = client.connection_pool, "5.2"
         is_sentinel = isinstance(owner, SentinelConnectionPool)
@@ -113,13 +113,13 @@ def check_cluster_support() -> None:
     Raises:
         RuntimeError: redis-py is too old, or lacks an undocumented attribute that aiodlock uses.
     """
-    # Cluster support is tested only with redis-py 8.
-    if int(redis.__version__.split(".")[0]) < 8:
+    # Cluster support is not tested with older versions.
+    if tuple(map(int, redis.__version__.split(".")[:2])) < (7, 4):
         raise RuntimeError(
-            f"Redis Cluster requires redis-py 8.0 or newer, found {redis.__version__}. "
-            "Upgrade it: pip install 'redis>=8,<9'"
+            f"Redis Cluster requires redis-py 7.4 or newer, found {redis.__version__}. "
+            "Upgrade it: pip install 'redis>=7.4,<9'"
         )
-    check_redis_py_internals(INTERNALS + CLUSTER_INTERNALS, oldest="8")
+    check_redis_py_internals(INTERNALS + CLUSTER_INTERNALS, oldest="7.4")
 
 
 async def get_connection(pool: ConnectionPool) -> Connection:
