@@ -22,6 +22,11 @@ DEEP_TESTS_FOR_OLDEST = [
     "tests/contract/test_sentinel.py",
     "tests/docs/test_examples.py::test_fastapi_service_and_celery_worker_share_a_lock",
 ]
+CLUSTER_TESTS_FOR_OLDEST = [
+    "tests/contract/test_cluster.py",
+    "tests/backends/redis/test_cluster.py::test_lease_and_queue_survive_failover",
+    "tests/backends/redis/test_cluster.py::test_lock_on_frozen_primary_is_acquired_after_failover",
+]
 CHECK_OLD_FASTAPI_IS_REJECTED = """
 try:
     import aiodlock.fastapi
@@ -219,8 +224,10 @@ def oldest(session: nox.Session) -> None:
     session.run("pytest", *session.posargs)
     if not session.posargs:
         session.run("pytest", "-m", "deep", *DEEP_TESTS_FOR_OLDEST)
-        session.install("--no-config", "redis==8.0.0")  # The lowest version for Redis Cluster.
-        session.run("pytest", "-m", "deep", "tests/contract/test_cluster.py")
+        session.install("--no-config", "redis==7.4.0")  # The lowest version for Redis Cluster.
+        # In this version, RedisCluster passes deprecated arguments to its own connections.
+        ignore = "ignore:Call to '__init__' function with deprecated usage of input argument/s 'lib_"
+        session.run("pytest", "-m", "deep", "-W", ignore, *CLUSTER_TESTS_FOR_OLDEST)
 
 
 @nox.session(python="3.14", default=False)

@@ -20,11 +20,12 @@ import os
 import socket
 import sys
 import threading
+import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, Generic, TypeVar
 
-from .tasks import blocking_caller, get_running_loop_or_none
+from .tasks import blocking_caller, get_current_task_or_none, get_running_loop_or_none
 
 _T = TypeVar("_T")
 
@@ -75,11 +76,14 @@ class Caller:
 
     The thread itself cannot be the owner, because a pool runs unrelated work on the same thread.
     Starlette and `asyncio.to_thread` run each call in a new copy of the context variables, so each
-    call gets its own `Caller`. A plain thread has one context, and keeps its `Caller`.
+    call gets its own `Caller`. A plain thread has one context, and keeps its `Caller`. The asyncio
+    tasks of a thread are unrelated work too, although they inherit its context variables.
     """
 
     def __init__(self) -> None:
         self.thread = get_current_thread()
+        task = get_current_task_or_none()
+        self.task_ref = None if task is None else weakref.ref(task)
 
     @property
     def has_finished(self) -> bool:
@@ -104,9 +108,10 @@ def get_current_thread() -> object:
 
 
 def get_caller() -> Caller:
-    """Return the current context's `Caller`, or a new one if it has none from this thread."""
-    caller = _caller.get(None)
-    return caller if caller is not None and caller.thread is get_current_thread() else Caller()
+    """Return the context's `Caller`, or a new one if it has none from this thread and task."""
+    new = Caller()
+    caller = _caller.get(new)
+    return caller if caller.thread is new.thread and caller.task_ref == new.task_ref else new
 
 
 def remember_caller() -> None:

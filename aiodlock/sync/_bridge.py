@@ -18,9 +18,9 @@ from .._core.tasks import get_current_owner, get_running_loop_or_none
 _T = TypeVar("_T")
 
 
-def check_no_running_loop(name: object) -> None:
-    """Raise `RuntimeError` if waiting for the lock `name` would block an event loop."""
-    if get_running_loop_or_none() is not None:
+def check_wait_allowed(name: object, timeout: float | None) -> None:
+    """Raise `RuntimeError` if waiting up to `timeout` for lock `name` would block an event loop."""
+    if timeout != 0 and get_running_loop_or_none() is not None:
         raise RuntimeError(
             f"Cannot wait for lock {name!r} with aiodlock.sync, because that would block the event "
             "loop that is running in this thread. Use aiodlock.LockClient in async code, or move "
@@ -28,16 +28,13 @@ def check_no_running_loop(name: object) -> None:
         )
 
 
-def acquire(
-    name: object, function: Callable[[], Awaitable[_T]], undo: Callable[[_T], Awaitable[object]]
-) -> _T:
+def acquire(function: Callable[[], Awaitable[_T]], undo: Callable[[_T], Awaitable[object]]) -> _T:
     """Run `function`, which acquires a lock, on the background loop and return its result.
 
     If the calling thread is interrupted, for example by Ctrl-C, `function` is cancelled. If
     `function` has already acquired the lock, its result is passed to `undo`, which releases the
     lock.
     """
-    check_no_running_loop(name)
     background_loop.remember_caller()
     call = Call(function)
     try:
@@ -67,8 +64,9 @@ class BlockingContextManager(Generic[_T]):
     manager. Any number of threads can share an instance.
     """
 
-    def __init__(self, name: object) -> None:
+    def __init__(self, name: object, wait_timeout: float | None) -> None:
         self._name = name  # Used only in error messages.
+        self._wait_timeout = wait_timeout  # How long entering a block can wait for the lock.
         # The open `with` blocks, newest last. Only the background loop modifies this list.
         self._blocks: list[_Block[_T]] = []
 
@@ -77,7 +75,8 @@ class BlockingContextManager(Generic[_T]):
         raise NotImplementedError
 
     def __enter__(self) -> _T:
-        return acquire(self._name, self._enter, self._undo_enter).value
+        check_wait_allowed(self._name, self._wait_timeout)
+        return acquire(self._enter, self._undo_enter).value
 
     def __exit__(
         self,

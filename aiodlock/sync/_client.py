@@ -8,7 +8,6 @@ import functools
 import types
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack
 
@@ -20,7 +19,6 @@ from .._core import background_loop
 from .._core.credentials import Password
 from .._core.events import Observer
 from .._core.options import BaseLockOptions
-from .._core.tokens import HandOverTicket
 from .._core.validation import LiteralName, warn_if_template
 from .._recipes.decorators import make_blocking_lock_decorator
 from ._lock import Lease, LeaseFactory, Lock, MultiLock
@@ -214,12 +212,10 @@ class LockClient:
         semaphore = self._async_client.semaphore(name, permits=permits, **_forward_to_lock(options))
         return Lock(semaphore, self._lease_factory)
 
-    def all(
-        self, *names: str, **options: Unpack[BaseLockOptions]
-    ) -> AbstractContextManager[Mapping[str, Lease], None]:
+    def all(self, *names: str, **options: Unpack[BaseLockOptions]) -> MultiLock:
         """Return a context manager that acquires all of the named locks or none of them.
 
-        `with locks.all("a", "b") as leases` gives a mapping from lock name to `Lease`. The locks
+        `with locks.all("a", "b") as leases` gives a `MultiLease`. The locks
         are acquired in sorted order, so callers cannot deadlock with each other. If entering the
         block fails or is interrupted, the locks acquired so far are released.
 
@@ -253,7 +249,7 @@ class LockClient:
             UnsupportedFeatureError: The backend is Redlock, etcd or ZooKeeper.
         """
         adopt = functools.partial(self._async_client.adopt, ticket, **_forward_to_lock(options))
-        lease = self._lease_factory.acquire(HandOverTicket.parse(ticket).name, adopt)
+        lease = self._lease_factory.acquire(adopt)
         assert lease is not None
         return lease
 

@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -107,6 +108,23 @@ def test_shared_locks_and_multi_lock(locks: LockClient) -> None:
     assert locks.lock("a").acquire().release()
 
 
+def test_multi_lease_covers_all_of_its_leases(locks: LockClient) -> None:
+    multi_lock = locks.all("b", "a", ttl=60)
+    assert multi_lock.names == ("a", "b")
+    with pytest.raises(LeaseLostError), multi_lock as leases:
+        assert leases.fencing_tokens == {name: leases[name].fencing_token for name in "ab"}
+        assert (len(leases), leases.is_held, leases.wait_lost(timeout=0)) == (2, True, None)
+        with pytest.raises(LeaseLostError):
+            leases.check(min_left=100)
+        assert leases.extend(600) > 100
+        leases.check(min_left=100)
+        steal(locks, leases["b"])
+        assert (leases["a"].is_held, leases.is_held) == (True, False)
+        assert leases.wait_lost(timeout=0) is leases.wait_lost() is LostReason.DELETED
+        with pytest.raises(LeaseLostError, match="'b'"):
+            leases.check()
+
+
 def test_decorator_holds_the_named_lock(locks: LockClient) -> None:
     @locks.locked("invoice:{number}")
     def is_locked(number: int) -> bool:
@@ -175,19 +193,46 @@ def test_supplied_async_redis_client_is_closed_with_the_lock_client(server: Lock
 
 
 async def test_waiting_in_a_running_event_loop_is_rejected(locks: LockClient) -> None:
-    lease = await asyncio.to_thread(locks.lock("a").acquire)
     lock = locks.lock("b")
-    for wait in (
-        lock.acquire,
-        lock.try_acquire,
-        lock.__enter__,
-        locks.all("b").__enter__,
-        lease.wait_lost,
-    ):
-        with pytest.raises(RuntimeError, match=r"aiodlock\.LockClient.*asyncio\.to_thread"):
-            wait()
-    assert lease.release()
+    with locks.all("a", wait_timeout=0) as leases:
+        for wait in (
+            lock.acquire,
+            lock.__enter__,
+            lambda: lock.try_acquire(wait_timeout=1),
+            locks.lock("b", wait_timeout=1).try_acquire,
+            lambda: locks.lock("b", wait_timeout=0).acquire(wait_timeout=None),
+            locks.all("b").__enter__,
+            leases.wait_lost,
+            leases["a"].wait_lost,
+        ):
+            with pytest.raises(RuntimeError, match=r"aiodlock\.LockClient.*asyncio\.to_thread"):
+                wait()
     assert not lock.inspect().held
+
+
+async def test_single_attempt_is_allowed_in_a_running_event_loop(locks: LockClient) -> None:
+    lock = locks.lock("a")
+    lease = lock.try_acquire()
+    assert lease is not None
+    with lease:
+        assert lease.wait_lost(timeout=0) is None
+        assert locks.lock("a", wait_timeout=60).try_acquire(wait_timeout=0) is None
+        with pytest.raises(LockTimeoutError):
+            lock.acquire(wait_timeout=timedelta(0))
+    with locks.lock("a", wait_timeout=0) as lease:
+        ticket = lease.hand_over(within=60)
+    assert locks.adopt(ticket).release()
+
+
+async def test_tasks_in_one_thread_do_not_share_a_reentrant_lock(locks: LockClient) -> None:
+    lock = locks.lock("a", reentrant=True, wait_timeout=0)
+
+    async def try_acquire() -> Lease | None:
+        return lock.try_acquire()
+
+    with lock as outer, lock as inner:
+        assert outer is inner
+        assert await asyncio.create_task(try_acquire()) is None
 
 
 # Ownership

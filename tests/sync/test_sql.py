@@ -139,6 +139,14 @@ def test_guard_keeps_the_next_holder_out_until_the_transaction_ends(
         pass
 
 
+@pytest.mark.parametrize("driver", ["django"])
+def test_multi_lease_guards_every_lock(database: Database, postgres_locks: LockClient) -> None:
+    with database.transaction():
+        with postgres_locks.all("a", "b") as leases:
+            leases.guard(database.connection)
+        assert [postgres_locks.lock(name).try_acquire() for name in "ab"] == [None, None]
+
+
 @pytest.mark.parametrize("driver", POSTGRES_DRIVERS)
 def test_guard_detects_a_lost_lease(database: Database, postgres_locks: LockClient) -> None:
     lock = postgres_locks.lock("a")
