@@ -179,10 +179,33 @@ def chaos(session: nox.Session) -> None:
     session.run("python", "-m", "tests.chaos", *session.posargs)
 
 
+def get_series(version: str) -> str:
+    """Return the part of `version` that a breaking change must increase: "0.2" or "1"."""
+    major, minor, *_ = version.split(".")
+    return f"0.{minor}" if major == "0" else major
+
+
+@nox.session(python=PYTHONS[0], default=False)
+def api(session: nox.Session) -> None:
+    """Fail if the Python API breaks the latest release, unless `-- VERSION` allows that."""
+    # The suffix setting sorts a release candidate before its release.
+    git = ("git", "-c", "versionsort.suffix=rc")
+    command = (*git, "tag", "--merged=HEAD", "--sort=-version:refname", "--list", "[0-9]*.[0-9]*")
+    tags = str(session.run(*command, external=True, silent=True)).split()
+    if not tags:
+        session.warn("There is no release tag to compare the API with.")
+        return
+    may_break = any(get_series(version) != get_series(tags[0]) for version in session.posargs)
+    session.install("griffe")
+    options = (f"--against={tags[0]}", "--extensions=.ci/public_api.py,unpack_typeddict")
+    session.run("griffe", "check", "aiodlock", *options, success_codes=[0, 1] if may_break else [0])
+
+
 @nox.session(python=PYTHONS[0], default=False)
 def release(session: nox.Session) -> None:
     """Update the version and changelog, and build the distributions. Usage: `-- VERSION`."""
     (version,) = session.posargs
+    api(session)
     project = Path("pyproject.toml")
     text = project.read_text()
     project.write_text(re.sub(r'(?m)^version = ".*"$', f'version = "{version}"', text, count=1))
