@@ -26,6 +26,7 @@ class FakeEnsemble:
     """The znodes of one lock. Sessions never expire, and watches never fire."""
 
     znodes: list[str] = field(default_factory=list)
+    created_paths: list[str] = field(default_factory=list)
     frozen: set[str] = field(default_factory=set)
     errors: dict[str, int] = field(default_factory=dict)
     lock_requests: int = 0
@@ -41,8 +42,10 @@ class FakeEnsemble:
         ):
             return b""
         self.lock_requests += 1
-        name, stat = request.read_string().rpartition("/")[2], struct.pack(">qqq", 1, 1, 0)
+        path = request.read_string()
+        name, stat = path.rpartition("/")[2], struct.pack(">qqq", 1, 1, 0)
         if operation == _zk_protocol._CREATE:
+            self.created_paths.append(path)
             self.znodes.append(f"{name}{self.lock_requests:010}")
             return _zk_protocol.pack_fields(self.znodes[-1]) + stat
         if operation == _zk_protocol._DELETE and name in self.znodes:
