@@ -249,9 +249,7 @@ def oldest(session: nox.Session) -> None:
         session.run("pytest", "-m", "deep", *DEEP_TESTS_FOR_OLDEST)
         session.install("--no-config", "redis==7.4.0")  # The lowest version for Redis Cluster.
         # In this version, RedisCluster passes deprecated arguments to its own connections.
-        ignore = (
-            "ignore:Call to '__init__' function with deprecated usage of input argument/s 'lib"
-        )
+        ignore = "ignore:Call to '__init__' function with deprecated usage of input argument/s 'lib"
         session.run("pytest", "-m", "deep", "-W", ignore, *CLUSTER_TESTS_FOR_OLDEST)
 
 
