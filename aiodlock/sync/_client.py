@@ -47,6 +47,7 @@ class CommonClientOptions(TypedDict, total=False):
     """The options that every constructor of `LockClient` accepts."""
 
     prefix: str
+    plain_keys: bool
     ttl: float | timedelta | None
     wait_timeout: float | timedelta | None
     request_timeout: float | timedelta
