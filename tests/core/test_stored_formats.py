@@ -145,7 +145,7 @@ def test_redis_key_and_channel_names() -> None:
     assert keys.fence == "aiodlock:{240053}:fence"
     assert _keys.build_keys("aiodlock:", "a{%}é").lock == "aiodlock:{a%7B%25%7Dé}"
     assert _keys.build_channel("aiodlock:", CLIENT_ID) == f"aiodlock:inbox:{CLIENT_ID}"
-    shard_channel = _keys.build_shard_channel("aiodlock:", CLIENT_ID, keys.lock)
+    shard_channel = _keys.build_shard_channel("aiodlock:", CLIENT_ID, keys)
     assert shard_channel == f"aiodlock:inbox:{{invoice:42}}{CLIENT_ID}"
 
 
@@ -168,6 +168,20 @@ async def test_redis_locks(make_client: MakeClient, redis: Redis) -> None:
             "aiodlock:{rw}:grants": ["+web:CLIENT:SECRETw", "web:CLIENT:SECRETw"],
             "aiodlock:{s}": ["web:CLIENT:SECRETs3"],
             "aiodlock:{s}:grants": ["web:CLIENT:SECRETs3"],
+        }
+    await (await waiting).release()
+
+
+async def test_redis_plain_keys(make_client: MakeClient, redis: Redis) -> None:
+    async with make_client(label="web", plain_keys=True).lock("100%"):
+        waiting = asyncio.create_task(
+            make_client(label="next", plain_keys=True).lock("100%").acquire()
+        )
+        await asyncio.sleep(1)
+        assert await dump(redis) == {
+            "100%": "web:CLIENT:SECRET/FENCING",
+            "aiodlock:{100%}:queue": ["next:CLIENT:SECRET"],
+            "aiodlock:{100%}:alive": ["next:CLIENT:SECRET"],
         }
     await (await waiting).release()
 
