@@ -22,6 +22,11 @@ DEEP_TESTS_FOR_OLDEST = [
     "tests/contract/test_sentinel.py",
     "tests/docs/test_examples.py::test_fastapi_service_and_celery_worker_share_a_lock",
 ]
+CLUSTER_TESTS_FOR_OLDEST = [
+    "tests/contract/test_cluster.py",
+    "tests/backends/redis/test_cluster.py::test_lease_and_queue_survive_failover",
+    "tests/backends/redis/test_cluster.py::test_lock_on_frozen_primary_is_acquired_after_failover",
+]
 CHECK_OLD_FASTAPI_IS_REJECTED = """
 try:
     import aiodlock.fastapi
@@ -174,10 +179,33 @@ def chaos(session: nox.Session) -> None:
     session.run("python", "-m", "tests.chaos", *session.posargs)
 
 
+def get_series(version: str) -> str:
+    """Return the part of `version` that a breaking change must increase: "0.2" or "1"."""
+    major, minor, *_ = version.split(".")
+    return f"0.{minor}" if major == "0" else major
+
+
+@nox.session(python=PYTHONS[0], default=False)
+def api(session: nox.Session) -> None:
+    """Fail if the Python API breaks the latest release, unless `-- VERSION` allows that."""
+    # The suffix setting sorts a release candidate before its release.
+    git = ("git", "-c", "versionsort.suffix=rc")
+    command = (*git, "tag", "--merged=HEAD", "--sort=-version:refname", "--list", "[0-9]*.[0-9]*")
+    tags = str(session.run(*command, external=True, silent=True)).split()
+    if not tags:
+        session.warn("There is no release tag to compare the API with.")
+        return
+    may_break = any(get_series(version) != get_series(tags[0]) for version in session.posargs)
+    session.install("griffe")
+    options = (f"--against={tags[0]}", "--extensions=.ci/public_api.py,unpack_typeddict")
+    session.run("griffe", "check", "aiodlock", *options, success_codes=[0, 1] if may_break else [0])
+
+
 @nox.session(python=PYTHONS[0], default=False)
 def release(session: nox.Session) -> None:
     """Update the version and changelog, and build the distributions. Usage: `-- VERSION`."""
     (version,) = session.posargs
+    api(session)
     project = Path("pyproject.toml")
     text = project.read_text()
     project.write_text(re.sub(r'(?m)^version = ".*"$', f'version = "{version}"', text, count=1))
@@ -199,9 +227,9 @@ def release(session: nox.Session) -> None:
 
 @nox.session(python=PYTHONS[0], default=False)
 def bench(session: nox.Session) -> None:
-    """Run the benchmarks. Arguments after `--` are passed to them (default: `--quick`)."""
+    """Run the benchmarks. Arguments after `--` are passed to them (default: one round)."""
     session.install("-e", ".", "--group", "deep", "--group", "bench")
-    session.run("python", "-m", "benchmarks", *(session.posargs or ["--quick"]))
+    session.run("python", "-m", "benchmarks", *(session.posargs or ["--rounds=1"]))
 
 
 @nox.session(python=PYTHONS[1])
@@ -219,8 +247,10 @@ def oldest(session: nox.Session) -> None:
     session.run("pytest", *session.posargs)
     if not session.posargs:
         session.run("pytest", "-m", "deep", *DEEP_TESTS_FOR_OLDEST)
-        session.install("--no-config", "redis==8.0.0")  # The lowest version for Redis Cluster.
-        session.run("pytest", "-m", "deep", "tests/contract/test_cluster.py")
+        session.install("--no-config", "redis==7.4.0")  # The lowest version for Redis Cluster.
+        # In this version, RedisCluster passes deprecated arguments to its own connections.
+        ignore = "ignore:Call to '__init__' function with deprecated usage of input argument/s 'lib"
+        session.run("pytest", "-m", "deep", "-W", ignore, *CLUSTER_TESTS_FOR_OLDEST)
 
 
 @nox.session(python="3.14", default=False)

@@ -8,7 +8,6 @@ import functools
 import types
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack
 
@@ -20,10 +19,9 @@ from .._core import background_loop
 from .._core.credentials import Password
 from .._core.events import Observer
 from .._core.options import BaseLockOptions
-from .._core.tokens import HandOverTicket
 from .._core.validation import LiteralName, warn_if_template
 from .._recipes.decorators import make_blocking_lock_decorator
-from ._lock import Lease, LeaseFactory, Lock, MultiLock
+from ._lock import Lease, LeaseFactory, Lock, MultiLock, Semaphore
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis, RedisCluster
@@ -211,7 +209,9 @@ class LockClient:
             self._async_client.write_lock(name, **_forward_to_lock(options)), self._lease_factory
         )
 
-    def semaphore(self, name: str, *, permits: int, **options: Unpack[BaseLockOptions]) -> Lock:
+    def semaphore(
+        self, name: str, *, permits: int, **options: Unpack[BaseLockOptions]
+    ) -> Semaphore:
         """Create a semaphore, which admits up to `permits` holders at a time.
 
         Args:
@@ -225,16 +225,14 @@ class LockClient:
         """
         name = warn_if_template(name)
         semaphore = self._async_client.semaphore(name, permits=permits, **_forward_to_lock(options))
-        return Lock(semaphore, self._lease_factory)
+        return Semaphore(semaphore, self._lease_factory)
 
-    def multi_lock(
-        self, *names: str, **options: Unpack[BaseLockOptions]
-    ) -> AbstractContextManager[Mapping[str, Lease], None]:
+    def multi_lock(self, *names: str, **options: Unpack[BaseLockOptions]) -> MultiLock:
         """Return a context manager that acquires all of the named locks or none of them.
 
-        `with locks.multi_lock("a", "b") as leases` gives a mapping from lock name to `Lease`. The
-        locks are acquired in sorted order, so callers cannot deadlock with each other. If entering
-        the block fails or is interrupted, the locks acquired so far are released.
+        `with locks.multi_lock("a", "b") as leases` gives a `MultiLease`. The locks are acquired in
+        sorted order, so callers cannot deadlock with each other. If entering the block fails or is
+        interrupted, the locks acquired so far are released.
 
         Args:
             names: One or more lock names. Duplicates are ignored.
@@ -268,7 +266,7 @@ class LockClient:
             UnsupportedFeatureError: The backend is Redlock, etcd or ZooKeeper.
         """
         adopt = functools.partial(self._async_client.adopt, ticket, **_forward_to_lock(options))
-        lease = self._lease_factory.acquire(HandOverTicket.parse(ticket).name, adopt)
+        lease = self._lease_factory.acquire(adopt)
         assert lease is not None
         return lease
 
