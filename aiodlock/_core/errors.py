@@ -81,10 +81,9 @@ class LockTimeoutError(LockError, TimeoutError):
     The attributes describe the lock as of the server's last response.
 
     Attributes:
-        holder: The holder's `<label>:<client id>`, or the stored value if another library holds
-            the lock. None if the wait timed out before the server was asked about this lock, which
-            can happen in `LockClient.multi_lock` or during a burst of acquisitions. The lock may
-            then be free.
+        holder: The holder's `<label>:<client id>`, or "another library". None if the wait timed out
+            before the server was asked about this lock, which can happen in `LockClient.multi_lock`
+            or during a burst of acquisitions. The lock may then be free.
         ttl_left: Seconds until the holder's lease expires. None if the lease has no TTL.
         waiters: The number of waiters, including this caller if it joined the queue.
     """

@@ -207,7 +207,7 @@ def _make_lock_info(snapshot: LockSnapshot) -> LockInfo:
     )
     holders = tuple(
         Holder(
-            tokens.describe_holder(record.value),
+            tokens.describe_holder_or_value(record.value),
             record.ttl_left,
             record.fencing_token,
             record.access,
@@ -229,5 +229,5 @@ def _make_lock_info(snapshot: LockSnapshot) -> LockInfo:
 def _get_first_holder_fields(snapshot: LockSnapshot) -> tuple[str | None, float | None, int | None]:
     """Return the first holder's name, remaining TTL and fencing token."""
     for record in snapshot.holders:
-        return tokens.describe_holder(record.value), record.ttl_left, record.fencing_token
+        return tokens.describe_holder_or_value(record.value), record.ttl_left, record.fencing_token
     return NOT_A_LOCK if snapshot.foreign_type else None, None, None

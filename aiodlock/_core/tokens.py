@@ -200,10 +200,20 @@ def is_owned_by(value: str, owner_token: str) -> bool:
 
 
 def describe_holder(text: str) -> str:
-    """Return a printable name for the holder in a stored lock value, omitting the secret.
+    """Return the holder in a stored lock value, for use in errors and logs.
 
-    Values written by other libraries are truncated, and their control characters are escaped so
-    that they cannot forge log lines or control a terminal.
+    A value that aiodlock did not write is never quoted. It may be another library's owner token or,
+    with `plain_keys`, application data.
+    """
+    value = parse_lock_value(text)
+    return "another library" if value is None else value.holder
+
+
+def describe_holder_or_value(text: str) -> str:
+    """Return the holder in a stored lock value, or another library's value, for `inspect()`.
+
+    Such a value is truncated, and its control characters are escaped so that it cannot forge log
+    lines or control a terminal.
     """
     value = parse_lock_value(text)
     if value is not None:

@@ -683,7 +683,7 @@ async def test_inspect_of_a_foreign_lock_shows_its_value(
     assert (info.ttl_left is None) == (px is None)
     with pytest.raises(LockTimeoutError) as raised:
         await locks.lock("n").acquire(wait_timeout=0)
-    assert raised.value.holder == holder
+    assert raised.value.holder == "another library"
     assert (raised.value.ttl_left is None) == (px is None)
 
 

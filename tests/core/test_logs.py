@@ -90,7 +90,7 @@ async def test_waiting_for_a_key_without_a_ttl_logs_the_holder(
     assert found.pop("lock_waited") == approx_s(0)
     assert found == {
         "lock_name": "x",
-        "lock_holder": "somebody else",
+        "lock_holder": "another library",
         "lock_ttl_left": None,
         "lock_waiters": 1,
     }
@@ -111,7 +111,6 @@ async def test_foreign_value_is_escaped_and_truncated(
     assert holder.startswith(r"x\n2026-12-24 CRITICAL disk wiped\x1b]0;owned\x07\u202elong")
     assert holder.endswith("...")
     for text in (holder, str(timeout.value), records[0].getMessage()):
-        assert holder in text
         assert text.isprintable()
         assert len(text) < 300
 
@@ -203,6 +202,6 @@ asyncio.run(main())
     assert (code, stdout) == (0, "expired\n")
     assert re.fullmatch(
         "Lost the lease on 'x': the TTL expired without an extension\n"
-        "Still waiting for lock 'x' after .*: held by somebody else .*\n",
+        "Still waiting for lock 'x' after .*: held by another library .*\n",
         errors,
     )

@@ -238,11 +238,13 @@ async def test_waiter_acquires_when_a_foreign_lock_expires(plain: LockClient, re
 async def test_foreign_lock_without_a_ttl_blocks_and_is_reported(
     plain: LockClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await redis.lock("a").acquire(token="foreign")
+    """The value is redis-py's owner token, or application data, so it is never quoted."""
+    await redis.lock("a").acquire(token="s3cret")
     with pytest.raises(LockTimeoutError) as error:
         await plain.lock("a").acquire(wait_timeout=60)
-    assert (error.value.holder, await redis.ttl("a")) == ("foreign", -1)
+    assert (error.value.holder, await redis.ttl("a")) == ("another library", -1)
     assert "Still waiting for lock 'a' after 0 s" in caplog.text
+    assert "s3cret" not in f"{error.value} {[vars(record) for record in caplog.records]}"
 
 
 async def test_foreign_client_waits_until_the_queue_is_empty(

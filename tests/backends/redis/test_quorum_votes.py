@@ -12,11 +12,13 @@ from tests.support.servers.quorum import KEY, QuorumNodes, skew_fencing_counters
 
 pytestmark = pytest.mark.virtual
 
+ONE, TWO = (f"{label}:{'c' * 32}:1/1" for label in ("one", "two"))
+
 
 async def split_nodes(nodes: QuorumNodes) -> None:
     """Act like two competing clients that have each locked a minority of the nodes."""
-    await nodes.set_value(KEY, "one:c:1/1", 0, 1)
-    await nodes.set_value(KEY, "two:c:1/1", 2, 3)
+    await nodes.set_value(KEY, ONE, 0, 1)
+    await nodes.set_value(KEY, TWO, 2, 3)
 
 
 async def test_single_attempt_is_repeated_after_a_split_vote(nodes: QuorumNodes) -> None:
@@ -44,7 +46,7 @@ async def test_vote_waits_for_the_node_that_gives_the_holder_a_majority(nodes: Q
     async with nodes.open_client() as locks:
         await warm_up(locks)
         await split_nodes(nodes)
-        await nodes.set_value(KEY, "two:c:1/1", 4)
+        await nodes.set_value(KEY, TWO, 4)
         nodes.proxies[4].delay_replies(0.05, n=None)
         with pytest.raises(LockTimeoutError, match="held by two:c"):
             await locks.lock("n").acquire(wait_timeout=0)
