@@ -25,7 +25,7 @@ async def test_ls_shows_number_of_holders(cli: CliRunner, locks: LockClient) -> 
     lines = result.out.splitlines()[2:]
     kinds = ["2 readers", "2 of 3 permits", "writer"]
     assert [kind in line for kind, line in zip(kinds, lines, strict=True)] == [True] * 3
-    assert [each["kind"] for each in (doc, many, writer)] == ["readers", "semaphore", "writer"]
+    assert [each["kind"] for each in (doc, many, writer)] == ["read", "semaphore", "write"]
     assert (doc["holder_count"], many["holder_count"], many["permits"]) == (2, 2, 3)
     assert all("and 1 more" in line for line in lines[:2])
 

@@ -27,8 +27,8 @@ _UNKNOWN_TYPE: Final = "unknown type"
 _PARTITION_HEADER: Final = ("partition", "member", "items", "rebalancing")
 _KIND_BY_ACCESS: Final[dict[Access | None, str]] = {
     None: "lock",
-    "read": "readers",
-    "write": "writer",
+    "read": "read",
+    "write": "write",
     "permit": "semaphore",
 }
 
@@ -189,13 +189,13 @@ def format_state_column(report: LockReport) -> str:
     holder_count = report.snapshot.holder_count
     if report.kind == "lock":
         return "held" if report.snapshot.holders else "not held"
-    if report.kind == "readers" and report.snapshot.holders:
+    if report.kind == "read" and report.snapshot.holders:
         return f"{holder_count} {'member' if report.is_partition_group else 'reader'}" + "s" * (
             holder_count > 1
         )
     if report.kind == "semaphore":
         return f"{holder_count} of {report.permits} permits"
-    return report.kind
+    return "writer" if report.kind == "write" else report.kind
 
 
 def format_report(report: LockReport, *, max_waiters: int | None = None) -> list[str]:
