@@ -143,10 +143,8 @@ async def server_unreachable(
         RuntimeError: `paused` or `server_unreachable` is already active for this client.
         TypeError, ValueError: An argument is invalid.
     """
-    runtime, seconds = (
-        _get_or_create_runtime(locks),
-        validate_seconds("seconds", seconds, minimum=0),
-    )
+    runtime = _get_or_create_runtime(locks)
+    seconds = validate_seconds("seconds", seconds, minimum=0)
     controllers, release = _list_held_lease_controllers(runtime), runtime.backend.force_release
     message = "outage simulated by server_unreachable()"
     with _simulate_outage(runtime, message):

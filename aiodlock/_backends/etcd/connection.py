@@ -38,14 +38,12 @@ Json: TypeAlias = Mapping[str, Any]
 """A JSON message from or to etcd. 64-bit integers are strings, and empty fields are omitted."""
 
 # gRPC status codes.
-(
-    _INVALID_ARGUMENT,
-    NOT_FOUND,
-    _PERMISSION_DENIED,
-    _FAILED_PRECONDITION,
-    OUT_OF_RANGE,
-    _UNAUTHENTICATED,
-) = 3, 5, 7, 9, 11, 16
+_INVALID_ARGUMENT: Final = 3
+NOT_FOUND: Final = 5
+_PERMISSION_DENIED: Final = 7
+_FAILED_PRECONDITION: Final = 9
+OUT_OF_RANGE: Final = 11
+_UNAUTHENTICATED: Final = 16
 _STALE_TOKEN_MESSAGES: Final = ("revision of auth store is old", "user name is empty")
 # This header tells an etcd server to reject requests and close watches immediately if it has lost
 # contact with the cluster's leader.

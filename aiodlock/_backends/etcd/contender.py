@@ -164,11 +164,9 @@ class EtcdContender:
             and own_entry.revision == self.revision
         ):
             (holder,) = parse_entries(oldest)
-            self.predecessors, self.knows_all_predecessors, self.seen_revision = (
-                predecessors,
-                holder in predecessors,
-                get_revision(response),
-            )
+            self.predecessors = predecessors
+            self.knows_all_predecessors = holder in predecessors
+            self.seen_revision = get_revision(response)
             self._listed_at = clock.now()
             if predecessors:
                 return QueueStatus(holder, int(oldest["count"]) - 1)

@@ -76,10 +76,8 @@ async def _probe_member(
             oldest = await gateway.request(
                 "kv/range", {**request, "revision": 1}, ignore_code=OUT_OF_RANGE
             )
-            version, metrics = (
-                await gateway.fetch_text("/version"),
-                await gateway.fetch_text("/metrics"),
-            )
+            version = await gateway.fetch_text("/version")
+            metrics = await gateway.fetch_text("/metrics")
             # Some etcd versions allow only the root user to make these requests.
             with contextlib.suppress(PermissionDeniedError):
                 members = (await gateway.request("cluster/member/list", {}))["members"]

@@ -184,11 +184,9 @@ class HttpClient:
           connection may have been idle for so long that a firewall has dropped it, and a short
           limit detects this quickly.
         """
-        connector, task, limit = (
-            self._connector,
-            asyncio.current_task(),
-            asyncio.timeout(state.timeout),
-        )
+        connector = self._connector
+        task = asyncio.current_task()
+        limit = asyncio.timeout(state.timeout)
 
         def on_connect(transport: asyncio.Transport) -> None:
             previous = connector.users.get(transport)

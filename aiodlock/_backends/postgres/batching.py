@@ -111,11 +111,9 @@ class RequestBatcher:
 
     async def execute(self, calls: Sequence[ProcedureCall], timeout: float) -> list[CallResult]:
         """Return each call's reply or error, waiting at most `timeout` seconds in total."""
-        loop, connection, reply_count = (
-            asyncio.get_running_loop(),
-            self._connection,
-            self._reply_count,
-        )
+        loop = asyncio.get_running_loop()
+        connection = self._connection
+        reply_count = self._reply_count
         deadline = loop.time() + timeout
         timer: asyncio.TimerHandle
 

@@ -43,10 +43,8 @@ class HeadWaiterPoller:
             )
         elif local_waiters.fencing_token != last_fencing_token:
             local_waiters.timer.cancel()
-            local_waiters.timer, local_waiters.fencing_token = (
-                self._schedule_poll(_MIN_POLL_INTERVAL_S, name),
-                last_fencing_token,
-            )
+            local_waiters.timer = self._schedule_poll(_MIN_POLL_INTERVAL_S, name)
+            local_waiters.fencing_token = last_fencing_token
             self._prune_waiters(local_waiters)
         local_waiters.tokens[token] = None
 

@@ -86,10 +86,8 @@ class ItemSource:
         name, task = self._group.name, asyncio.current_task()
         assert task is not None
         while True:
-            previous_locks, was_requested = (
-                self.locks,
-                await wait_and_clear(self.reload_requested, self.refresh_interval),
-            )
+            previous_locks = self.locks
+            was_requested = await wait_and_clear(self.reload_requested, self.refresh_interval)
             try:
                 async with asyncio.timeout(max(_LOAD_TIMEOUT_S, self.refresh_interval)):
                     await self.load()
@@ -137,10 +135,8 @@ class ItemSource:
         while True:
             await asyncio.sleep(_CHANGE_POLL_INTERVAL_S)
             with contextlib.suppress(LockError):
-                previous_announcers, announcers = (
-                    announcers,
-                    await self._group.fetch_change_announcers(),
-                )
+                previous_announcers = announcers
+                announcers = await self._group.fetch_change_announcers()
                 if announcers - previous_announcers:
                     self.reload_requested.set()
                     self._on_change()
