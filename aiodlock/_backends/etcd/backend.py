@@ -30,7 +30,6 @@ from ..._core.backend import (
     Refused,
     ReleaseResult,
     SupportsQueue,
-    Waiter,
     has_timed_out,
 )
 from ..._core.errors import LockError, TransientError
@@ -102,6 +101,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
     acquire_limits = AcquireLimits(requests=12, waiters_per_lock=32)
 
     def __init__(self, gateway: EtcdGateway, prefix: str, request_timeout: float) -> None:
+        super().__init__()
         self._gateway = gateway
         self._prefix = prefix
         self._request_timeout = request_timeout
@@ -114,7 +114,6 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         self._delete_batcher = DeleteBatcher(gateway)
         self._watcher = DeletionWatcher(gateway, prefix, request_timeout)
         # Each of these three dictionaries has at most one entry per acquiring task.
-        self._waiters: dict[str, Waiter] = {}
         self._names_by_token: dict[str, str] = {}
         self._local_waiters: dict[str, _LocalWaiters] = {}
         self._cleanup = CleanupTasks()
@@ -128,14 +127,11 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
     def is_connecting(self) -> bool:
         return self._gateway.is_connecting
 
-    def add_waiter(self, token: str, waiter: Waiter) -> None:
-        self._waiters[token] = waiter
-
     def subscribe(self, token: str, name: str) -> None:
         """Do nothing, because `acquire()` has already started the etcd watch."""
 
     def remove_waiter(self, token: str) -> None:
-        self._waiters.pop(token, None)
+        super().remove_waiter(token)
         if (name := self._names_by_token.pop(token, None)) is not None:
             contenders = self._local_waiters[name].contenders
             self._watcher.unregister(contenders.pop(token))

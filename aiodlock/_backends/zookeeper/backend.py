@@ -30,7 +30,6 @@ from ..._core.backend import (
     Refused,
     ReleaseResult,
     SupportsQueue,
-    Waiter,
 )
 from ..._core.errors import LockError, PermissionDeniedError, TransientError
 from ..._core.records import Diagnosis, LockSnapshot, NameListing
@@ -66,6 +65,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
     def __init__(
         self, url: ParsedUrl, tls: TlsContext | None, *, prefix: str, request_timeout: float
     ) -> None:
+        super().__init__()
         self._url = url
         self._tls = tls
         self._prefix = prefix
@@ -75,7 +75,6 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         self._requests = InflightRequests(request_timeout)
         self._sessions: dict[int, ZooKeeperSession] = {}  # Keyed by TTL in seconds.
         self._queues: dict[tuple[ZooKeeperSession, str], LockQueue] = {}
-        self._waiters: dict[str, Waiter] = {}  # Keyed by owner token.
         self._cleanup_timer: asyncio.TimerHandle | None = None
         self._is_closed = False
 
@@ -218,14 +217,8 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             config = None
         return Diagnosis.from_results(await diagnose(session, config))
 
-    def add_waiter(self, token: str, waiter: Waiter) -> None:
-        self._waiters[token] = waiter
-
     def subscribe(self, token: str, name: str) -> None:
         """Do nothing, because `acquire()` already sets a ZooKeeper watch for the waiter."""
-
-    def remove_waiter(self, token: str) -> None:
-        self._waiters.pop(token, None)
 
     async def aclose(self) -> None:
         self._is_closed = True

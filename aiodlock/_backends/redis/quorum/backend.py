@@ -379,9 +379,6 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         }
         return merge_snapshots(votes, fencing=self._fencing)
 
-    def remove_waiter(self, token: str) -> None:
-        """Do nothing, because a quorum has no queue."""
-
     def get_storage_key(self, name: str) -> str:
         return build_keys(self._prefix, name).lock
 
