@@ -10,11 +10,12 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from .._core import clock
+from .._core.backend import BackendFactory
 from .._core.credentials import Credentials
 from .._core.errors import TransientError
 from .connecting import TlsContext
@@ -236,6 +237,22 @@ def parse_ensemble_url(url: str, *, default_port: int, example: str) -> ParsedUr
         if not parsed.scheme.endswith("s"):
             raise parsed.make_option_error(name, f"requires TLS; use {parsed.scheme}s://")
     return parsed
+
+
+class EnsembleFactory(BackendFactory):
+    """The base class of the factories that take the result of `parse_ensemble_url`."""
+
+    def __init__(self, url: ParsedUrl) -> None:
+        self._url = url
+        self._tls = create_tls_context(url) if url.scheme.endswith("s") else None
+        self.connect_timeout = url.connect_timeout
+
+    def use_credentials(self, credentials: Credentials) -> None:
+        self._url = replace(self._url, credentials=credentials)
+
+    @property
+    def address(self) -> str:
+        return self._url.address
 
 
 def create_tls_context(

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Mapping
 from typing import Final
 
-from ..._core.backend import GUARD_UNSUPPORTED_REASON, BackendFactory, Feature
-from ..._core.credentials import Credentials
-from ..urls import ParsedUrl, create_tls_context, parse_ensemble_url
+from ..._core.backend import GUARD_UNSUPPORTED_REASON, Feature
+from ..urls import EnsembleFactory, parse_ensemble_url
 from .backend import EtcdBackend
 from .connection import EtcdGateway
 
@@ -16,7 +14,7 @@ _EXAMPLE_URL: Final = "etcd://user:password@a:2379,b:2379,c:2379"
 _UNSUPPORTED_REASON: Final = "the feature is not implemented for etcd; use Redis or PostgreSQL"
 
 
-class EtcdFactory(BackendFactory):
+class EtcdFactory(EnsembleFactory):
     """Creates backends for one etcd cluster."""
 
     unsupported: Mapping[Feature, str] = {
@@ -26,18 +24,6 @@ class EtcdFactory(BackendFactory):
         Feature.ONCE: _UNSUPPORTED_REASON,
         Feature.GUARD: GUARD_UNSUPPORTED_REASON,
     }
-
-    def __init__(self, url: ParsedUrl) -> None:
-        self._url = url
-        self._tls = create_tls_context(url) if url.scheme == "etcds" else None
-        self.connect_timeout = url.connect_timeout
-
-    def use_credentials(self, credentials: Credentials) -> None:
-        self._url = dataclasses.replace(self._url, credentials=credentials)
-
-    @property
-    def address(self) -> str:
-        return self._url.address
 
     def create_backend(self, *, prefix: str, client_id: str, request_timeout: float) -> EtcdBackend:
         return EtcdBackend(

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Mapping
 from typing import Final
 
-from ..._core.backend import GUARD_UNSUPPORTED_REASON, BackendFactory, Feature
-from ..._core.credentials import Credentials
-from ..urls import ParsedUrl, create_tls_context, parse_ensemble_url
+from ..._core.backend import GUARD_UNSUPPORTED_REASON, Feature
+from ..urls import EnsembleFactory, parse_ensemble_url
 from .backend import ZooKeeperBackend
 from .protocol import PATH_PATTERN, PATH_RULES
 
@@ -20,7 +18,7 @@ _EPHEMERAL_REASON: Final = (
 _UNSUPPORTED_REASON: Final = "the feature is not implemented for ZooKeeper; use Redis or PostgreSQL"
 
 
-class ZooKeeperFactory(BackendFactory):
+class ZooKeeperFactory(EnsembleFactory):
     """Creates backends for one ZooKeeper ensemble."""
 
     unsupported: Mapping[Feature, str] = {
@@ -31,18 +29,6 @@ class ZooKeeperFactory(BackendFactory):
         Feature.COOLDOWN: _EPHEMERAL_REASON,
         Feature.GUARD: GUARD_UNSUPPORTED_REASON,
     }
-
-    def __init__(self, url: ParsedUrl) -> None:
-        self._url = url
-        self._tls = create_tls_context(url) if url.scheme == "zookeepers" else None
-        self.connect_timeout = url.connect_timeout
-
-    def use_credentials(self, credentials: Credentials) -> None:
-        self._url = dataclasses.replace(self._url, credentials=credentials)
-
-    @property
-    def address(self) -> str:
-        return self._url.address
 
     def create_backend(
         self, *, prefix: str, client_id: str, request_timeout: float
