@@ -115,9 +115,25 @@ class ParsedUrl:
 
     def make_option_error(self, name: str, problem: str) -> ValueError:
         """Return an error that reads "Invalid URL: the '<name>' parameter <problem>"."""
-        return _make_option_error(
-            self.options, name, problem, has_at_sign=self.has_at_sign_in_query
-        )
+        # If a password is not percent-encoded, part of it can be mistaken for a parameter name,
+        # like "ret" in "redis://:sec?ret@host" or "redis://host?password=sec&ret". To avoid
+        # revealing the password, leave `name` out of the message if the URL resembles either one.
+        if self.has_at_sign_in_query:
+            return ValueError(
+                f"Invalid URL: a parameter {problem}. Its name is not shown because it may be "
+                "part of the password. If the password contains '?', it must be percent-encoded "
+                "as %3F."
+            )
+        names = list(self.options)
+        earlier = names[: names.index(name)] if name in names else []
+        follows_password = any(each.endswith("password") for each in earlier)
+        if follows_password and not name.startswith(("ssl", "sentinel_")):
+            return ValueError(
+                f"Invalid URL: a parameter after the password {problem}. Its name is not shown "
+                "because it may be part of the password. If the password contains '&', "
+                "percent-encode that character as %26."
+            )
+        return ValueError(f"Invalid URL: the {name!r} parameter {problem}")
 
     def check_files_exist(self, names: Collection[str]) -> None:
         """Raise `ValueError` if a query parameter in `names` refers to a missing file."""
@@ -186,15 +202,21 @@ def parse_url(url: str, *, default_port: int, example: str) -> ParsedUrl:
         endpoints = [parse_endpoint(host, default_port) for host in hosts.split(",") if hosts]
     except ValueError as error:
         raise make_url_error(f"{error}; {_ENCODING_HINT}", example) from None
-    return ParsedUrl(
+    pairs = parse_qsl(query, keep_blank_values=True)
+    options = dict(pairs)
+    if "host" in options:  # SQLAlchemy repeats this parameter for each host.
+        options["host"] = ",".join(value for name, value in pairs if name == "host")
+    parsed = ParsedUrl(
         scheme,
         tuple(endpoints),
         unquote(path).rstrip("/"),
         unquote(user),
         unquote(password),
-        _parse_query(query),
+        options,
         has_at_sign_in_query="@" in query,
     )
+    _validate_query(parsed, pairs)
+    return parsed
 
 
 def parse_endpoint(text: str, default_port: int) -> Endpoint:
@@ -333,39 +355,9 @@ def make_url_error(problem: str, example: str) -> ValueError:
     return ValueError(f"Invalid URL: {problem}. The URL must look like {example}")
 
 
-def _parse_query(query: str) -> dict[str, str]:
-    pairs = parse_qsl(query, keep_blank_values=True)
-    options = dict(pairs)
+def _validate_query(url: ParsedUrl, pairs: list[tuple[str, str]]) -> None:
     for name, value in pairs:
         if not value and not name.endswith("password"):
-            raise _make_option_error(options, name, "has no value", has_at_sign="@" in query)
-        if value != options[name] and name != "host":
-            raise _make_option_error(
-                options, name, "is given twice, with different values", has_at_sign="@" in query
-            )
-    if "host" in options:  # SQLAlchemy repeats this parameter for each host.
-        options["host"] = ",".join(value for name, value in pairs if name == "host")
-    return options
-
-
-def _make_option_error(
-    options: Mapping[str, str], name: str, problem: str, *, has_at_sign: bool
-) -> ValueError:
-    # If a password is not percent-encoded, part of it can be mistaken for a parameter name, like
-    # "ret" in "redis://:sec?ret@host" or "redis://host?password=sec&ret". To avoid revealing the
-    # password, leave `name` out of the message if the URL resembles either example.
-    if has_at_sign:
-        return ValueError(
-            f"Invalid URL: a parameter {problem}. Its name is not shown because it may be part of "
-            "the password. If the password contains '?', it must be percent-encoded as %3F."
-        )
-    names = list(options)
-    earlier = names[: names.index(name)] if name in names else []
-    follows_password = any(each.endswith("password") for each in earlier)
-    if follows_password and not name.startswith(("ssl", "sentinel_")):
-        return ValueError(
-            f"Invalid URL: a parameter after the password {problem}. Its name is not shown because "
-            "it may be part of the password. If the password contains '&', percent-encode that "
-            "character as %26."
-        )
-    return ValueError(f"Invalid URL: the {name!r} parameter {problem}")
+            raise url.make_option_error(name, "has no value")
+        if value != url.options[name] and name != "host":
+            raise url.make_option_error(name, "is given twice, with different values")
