@@ -141,6 +141,7 @@ class AcquireCall(ScriptCall):
     have an unanswered request, so that the release can tell whether a tombstone is needed.
     """
 
+    script = ACQUIRE
     acquires_lock = True
 
     def __init__(
@@ -151,7 +152,8 @@ class AcquireCall(ScriptCall):
         waiter_ttl_ms: int,
     ) -> None:
         self._state = state = context.get_or_create_state(acquisition)
-        self.script = SHARED_ACQUIRE if acquisition.is_shared else ACQUIRE
+        if acquisition.is_shared:
+            self.script = SHARED_ACQUIRE
         self.name, self.key = acquisition.name, state.keys.lock
         self._packed_args = (
             state.packed_args + _pack_ttls(ttl_ms, waiter_ttl_ms) + context.packed_channel_prefix
@@ -461,29 +463,14 @@ RUN_ONCE: Final = LuaScript("run_once")
 STORE_RESULT: Final = LuaScript("store_result", min_reply_length=2)
 
 
-class _ExtraArgAcquireCall(AcquireCall):
-    """Base class for acquire calls whose script takes one more key or argument than usual."""
-
-    def encode_args(self, connection_id: int) -> tuple[int, bytes]:
-        count, packed = super().encode_args(connection_id)
-        return count + 1, packed
-
-
-class AdoptCall(_ExtraArgAcquireCall):
+class AdoptCall(AcquireCall):
     """Uses a hand-over ticket to take over a lease from its previous holder."""
 
+    script = ADOPT
     _acquisition: TicketAcquisition[AcquisitionState]
 
-    def __init__(
-        self,
-        acquisition: TicketAcquisition[AcquisitionState],
-        context: ClientContext,
-        ttl_ms: int,
-        waiter_ttl_ms: int,
-    ) -> None:
-        super().__init__(acquisition, context, ttl_ms, waiter_ttl_ms)
-        self.script = ADOPT
-        self._packed_args += pack_bulk(acquisition.ticket.value)
+    def encode_args(self, connection_id: int) -> tuple[int, bytes]:
+        return _BASE_ARG_COUNT + 1, self._packed_args + pack_bulk(self._acquisition.ticket.value)
 
     def parse_reply(self, reply: list[Any]) -> Granted | Refused:
         """Return the granted lease, or raise `LeaseLostError` if the ticket is no longer valid."""
@@ -493,20 +480,15 @@ class AdoptCall(_ExtraArgAcquireCall):
         raise make_invalid_ticket_error(self._acquisition.ticket, decode_text(reply[1]))
 
 
-class GetResultOrAcquireCall(_ExtraArgAcquireCall):
+class GetResultOrAcquireCall(AcquireCall):
     """Returns the cached result of a `once()` call, or acquires the lock if there is none."""
 
-    def __init__(
-        self,
-        acquisition: OnceAcquisition[AcquisitionState],
-        context: ClientContext,
-        ttl_ms: int,
-        waiter_ttl_ms: int,
-    ) -> None:
-        super().__init__(acquisition, context, ttl_ms, waiter_ttl_ms)
-        self.script = RUN_ONCE
+    script = RUN_ONCE
+
+    def encode_args(self, connection_id: int) -> tuple[int, bytes]:
         keys, trailing_args = self._state.keys, self._packed_args[len(self._state.packed_args) :]
-        self._packed_args = pack_args("5", *keys, keys.result, acquisition.token) + trailing_args
+        packed_keys = pack_args("5", *keys, keys.result, self._acquisition.token)
+        return _BASE_ARG_COUNT + 1, packed_keys + trailing_args
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
         is_result = len(reply) == 2 and reply[0] == 3 and type(reply[1]) is bytes
