@@ -325,18 +325,18 @@ class ReleaseWithCooldownCall(ReleaseCall):
         return self
 
 
-def get_release_call_factory(
-    *, is_shared: bool, cooldown_until: float | None
-) -> Callable[..., ReleaseCall]:
-    """Return a factory that creates the right kind of `ReleaseCall` for a lock.
+def build_release_call(
+    acquisition: Acquisition[AcquisitionState], context: ClientContext, cooldown_until: float | None
+) -> ReleaseCall:
+    """Build the right kind of `ReleaseCall` for a lock.
 
     If `cooldown_until` is already in the past, the lock is released without a cooldown.
     """
-    if is_shared:
-        return SharedReleaseCall
+    if acquisition.is_shared:
+        return SharedReleaseCall(acquisition, context)
     if cooldown_until is None or cooldown_until <= clock.now():
-        return ReleaseCall
-    return functools.partial(ReleaseWithCooldownCall, cooldown_until=cooldown_until)
+        return ReleaseCall(acquisition, context)
+    return ReleaseWithCooldownCall(acquisition, context, cooldown_until=cooldown_until)
 
 
 def is_valid_shared_release_reply(reply: list[Any]) -> bool:

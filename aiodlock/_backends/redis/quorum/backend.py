@@ -58,7 +58,7 @@ from ..commands import (
     ConfirmCall,
     ReleaseCall,
     SharedConfirmCall,
-    get_release_call_factory,
+    build_release_call,
     noop,
 )
 from ..connection.protocol import copy_error, decode_optional_text
@@ -290,9 +290,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         background until they finish or reach the client's `request_timeout`.
         """
         was_released, contender.is_released = contender.is_released, True
-        make_call = get_release_call_factory(
-            is_shared=contender.is_shared, cooldown_until=cooldown_until
-        )
+
         round_: VotingRound[ReleaseResult] = VotingRound(len(self._nodes), timeout)
         for index, node_state in enumerate(contender.node_states):
             node_state.cancel_acquire()
@@ -303,7 +301,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 node_state.needs_release
                 or self._context.get_or_create_state(node_state.acquisition).pending_connection_ids
             ):
-                call = make_call(node_state.acquisition, self._context)
+                call = build_release_call(node_state.acquisition, self._context, cooldown_until)
                 call.can_hedge = False
                 on_reply = partial(self._on_release_reply, contender, index, call, round_)
                 self._nodes[index].request(call, self._request_timeout, on_reply, retry=retry)
