@@ -354,8 +354,6 @@ def wake_listed_waiters(context: ClientContext, reply: Any) -> None:
 class ConfirmCall(SimpleScriptCall):
     """Confirms and extends a lease on a quorum node, and stores the quorum's fencing token."""
 
-    can_hedge = False
-
     def __init__(
         self, acquisition: Acquisition[AcquisitionState], *, ttl_ms: int, fencing_token: int
     ) -> None:
@@ -443,8 +441,6 @@ class SharedConfirmCall(_SharedHolderCall):
     Like `ConfirmCall`, this call stores the fencing token that the quorum agreed on. If a write
     lease has been downgraded to a read lease, the call also marks the holder as a reader.
     """
-
-    can_hedge = False
 
     def __init__(
         self, acquisition: Acquisition[AcquisitionState], *, ttl_ms: int, fencing_token: int

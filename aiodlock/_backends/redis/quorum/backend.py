@@ -264,7 +264,6 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         empty if the cooldown has ended.
         """
         call = InspectCall(name, self._context.get_keys(name))
-        call.can_hedge = False
         snapshot = await _retry_round(partial(self._inspect_once, call), timeout)
         values = {
             label: record.value
@@ -302,7 +301,6 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 or self._context.get_or_create_state(node_state.acquisition).pending_connection_ids
             ):
                 call = build_release_call(node_state.acquisition, self._context, cooldown_until)
-                call.can_hedge = False
                 on_reply = partial(self._on_release_reply, contender, index, call, round_)
                 self._nodes[index].request(call, self._request_timeout, on_reply, retry=retry)
             else:
@@ -345,8 +343,6 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         If too few nodes reply to determine the state, retry for up to `timeout` seconds.
         """
         call = InspectCall(name, self._context.get_keys(name))
-        # Do not repeat the request on a second connection if a node is unresponsive.
-        call.can_hedge = False
         run_round = partial(self._inspect_once, call)
         deadline = clock.now() + timeout
         snapshot = await _retry_round(run_round, timeout)
@@ -420,7 +416,6 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     ) -> None:
         node_state = contender.node_states[index]
         call = AcquireCall(node_state.acquisition, self._context, ttl_ms, 0)
-        call.can_hedge = False
         on_reply = partial(self._on_acquire_reply, contender, index, call, round_)
         node_state.record_acquire_request(call, self._nodes[index].request(call, timeout, on_reply))
 

@@ -107,6 +107,8 @@ class QuorumNode:
         false, the caller can cancel the returned future to ensure that nothing more is sent for
         this call.
         """
+        # Do not repeat the request on a second connection if this node is unresponsive.
+        call.can_hedge = False
         self._last_request_id += 1
         request_id, now = self._last_request_id, self._loop.time()
         future = self._executor.try_submit(call, now + timeout)
