@@ -351,17 +351,6 @@ def wake_listed_waiters(context: ClientContext, reply: Any) -> None:
             context.on_release(1, decode_text(value))
 
 
-class ConfirmCall(SimpleScriptCall):
-    """Confirms and extends a lease on a quorum node, and stores the quorum's fencing token."""
-
-    def __init__(
-        self, acquisition: Acquisition[AcquisitionState], *, ttl_ms: int, fencing_token: int
-    ) -> None:
-        keys = acquisition.get_backend_state().keys
-        args = acquisition.token, str(ttl_ms), str(fencing_token)
-        super().__init__(CONFIRM, acquisition.name, [keys.lock, keys.fence], *args)
-
-
 # The result is cached because applications often acquire the same lock repeatedly.
 @functools.lru_cache(maxsize=1024)
 def _pack_keys(prefix: str, name: str, is_shared: bool) -> tuple[LockKeys, bytes]:
@@ -406,7 +395,7 @@ class DowngradeCall(ScriptCall):
 
 
 class _SharedHolderCall(SimpleScriptCall):
-    """Base class for calls that update one holder's lease on a read-write lock or semaphore.
+    """A call that updates one holder's lease on a read-write lock or semaphore.
 
     The reply is `[1, remaining ms]` on success, or `[0]` if the caller is not a holder.
     """
@@ -435,22 +424,21 @@ class SharedExtendCall(_SharedHolderCall):
         return reply[0], reply[1] if reply[0] else None
 
 
-class SharedConfirmCall(_SharedHolderCall):
-    """Confirms and extends a lease on a shared lock on one quorum node.
+def build_confirm_call(
+    acquisition: Acquisition[AcquisitionState], ttl_ms: int, fencing_token: int
+) -> ScriptCall:
+    """Build the call that extends a lease on a quorum node, and stores the quorum's fencing token.
 
-    Like `ConfirmCall`, this call stores the fencing token that the quorum agreed on. If a write
-    lease has been downgraded to a read lease, the call also marks the holder as a reader.
+    If a write lease has been downgraded to a read lease, the call also marks the holder as a
+    reader.
     """
-
-    def __init__(
-        self, acquisition: Acquisition[AcquisitionState], *, ttl_ms: int, fencing_token: int
-    ) -> None:
-        keys = acquisition.get_backend_state().keys
-        read_flag = str(int(acquisition.is_downgraded))
-        args = acquisition.token, str(ttl_ms), str(fencing_token), read_flag
-        super().__init__(
-            SHARED_CONFIRM, acquisition.name, [keys.lock, keys.fence, keys.grants], *args
-        )
+    name, keys = acquisition.name, acquisition.get_backend_state().keys
+    args = acquisition.token, str(ttl_ms), str(fencing_token)
+    if not acquisition.is_shared:
+        return SimpleScriptCall(CONFIRM, name, [keys.lock, keys.fence], *args)
+    shared_keys = [keys.lock, keys.fence, keys.grants]
+    read_flag = str(int(acquisition.is_downgraded))
+    return _SharedHolderCall(SHARED_CONFIRM, name, shared_keys, *args, read_flag)
 
 
 ADOPT: Final = LuaScript("adopt")

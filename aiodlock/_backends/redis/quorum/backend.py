@@ -53,11 +53,9 @@ from ...._core.tasks import BackgroundTasks
 from ...inflight import retry_request
 from ..commands import (
     AcquireCall,
-    AcquisitionState,
     ClientContext,
-    ConfirmCall,
     ReleaseCall,
-    SharedConfirmCall,
+    build_confirm_call,
     build_release_call,
     noop,
 )
@@ -481,7 +479,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 node_state.missed_confirm = True
                 round_.record_failure(index, TransientError("not connected yet"))
             else:
-                call = _build_confirm_call(contender, node_state.acquisition, ttl_ms)
+                call = build_confirm_call(node_state.acquisition, ttl_ms, contender.fencing_token)
                 repair_nodes = (
                     partial(self._restore_lease_on_nodes, contender, ttl_ms, timeout)
                     if repair
@@ -531,7 +529,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         """
         node_state, node = contender.node_states[index], self._nodes[index]
         if node_state.needs_release and contender.fencing_token and not contender.is_released:
-            call = _build_confirm_call(contender, node_state.acquisition, ttl_ms=1)
+            call = build_confirm_call(node_state.acquisition, 1, contender.fencing_token)
             node.request(call, self._request_timeout, noop)
 
     def _restore_lease_on_nodes(
@@ -608,15 +606,6 @@ def _on_inspect_reply(
         round_.vote(index, call.parse_reply(reply), is_yes=True)
     else:
         round_.record_failure(index, reply)
-
-
-def _build_confirm_call(
-    contender: QuorumContender, acquisition: Acquisition[AcquisitionState], ttl_ms: int
-) -> ConfirmCall | SharedConfirmCall:
-    fencing_token = contender.fencing_token
-    if not contender.is_shared:
-        return ConfirmCall(acquisition, ttl_ms=ttl_ms, fencing_token=fencing_token)
-    return SharedConfirmCall(acquisition, ttl_ms=ttl_ms, fencing_token=fencing_token)
 
 
 def _parse_owner_token(value: str | None) -> str | None:
