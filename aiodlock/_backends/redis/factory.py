@@ -134,26 +134,30 @@ class RedisFactory(BackendFactory):
         if self.failover_grace is not None and self._has_grace_periods:
             backend_class = functools.partial(GraceBackend, failover_grace=self.failover_grace)
         return backend_class(
-            self.get_router_factory(request_timeout=request_timeout),
+            functools.partial(self.create_router, request_timeout),
             server=self.server,
             prefix=prefix,
             client_id=client_id,
             request_timeout=request_timeout,
         )
 
-    def get_router_factory(
-        self, *, request_timeout: float
-    ) -> Callable[[Callable[[], None]], ConnectionRouter]:
-        """Return a function that creates the connection router.
+    def create_router(
+        self, request_timeout: float, on_lost: Callable[[], None]
+    ) -> ConnectionRouter:
+        """Create the connection router, which calls `on_lost` when a connection is lost.
 
-        The function takes a callback, which the router calls when a connection is lost.
+        With Sentinel and `failover_grace`, the router uses a server only while a majority of the
+        Sentinels agree that it is the primary.
         """
-        return make_router_factory(
-            self.redis,
-            request_timeout=request_timeout,
-            connect_timeout=self.connect_timeout,
-            needs_majority=self._has_grace_periods,
-        )
+        timeouts = request_timeout, resolve_connect_timeout(self.connect_timeout, request_timeout)
+        if isinstance(self.redis, RedisCluster):
+            return ClusterRouter(self.redis, on_lost, *timeouts)
+        pool = self.redis.connection_pool
+        if uses_sentinel(self.redis):
+            router_class = MajoritySentinelRouter if self._has_grace_periods else SentinelRouter
+            return router_class(cast(SentinelConnectionPool, pool), on_lost, *timeouts)
+        source = Connector(pool).open
+        return PrimaryRouter(source, on_lost, *timeouts, uses_tls=has_tls_enabled(pool))
 
     def copy_for_stall_guard(self) -> RedisFactory | None:
         if self._client_factory is None:
@@ -221,10 +225,9 @@ class QuorumFactory(BackendFactory):
     def create_backend(
         self, *, prefix: str, client_id: str, request_timeout: float
     ) -> QuorumBackend:
-        timeout = request_timeout
         return QuorumBackend(
             {
-                factory.address: factory.get_router_factory(request_timeout=timeout)
+                factory.address: functools.partial(factory.create_router, request_timeout)
                 for factory in self._node_factories
             },
             servers=[factory.server for factory in self._node_factories],
@@ -360,34 +363,6 @@ def validate_client(redis: object) -> Redis | RedisCluster:
         check_redis_py_internals()
     check_client_internals(redis)
     return redis
-
-
-def make_router_factory(
-    redis: Redis | RedisCluster,
-    *,
-    request_timeout: float,
-    connect_timeout: float | None = None,
-    needs_majority: bool = False,
-) -> Callable[[Callable[[], None]], ConnectionRouter]:
-    """Return a function that creates the connection router.
-
-    The returned function takes a callback, which the router calls when a connection is lost.
-
-    If `needs_majority` is true and `redis` is a Sentinel client, the router uses a server only
-    while a majority of the Sentinels agree that it is the primary.
-    """
-    timeouts: dict[str, Any] = {
-        "request_timeout": request_timeout,
-        "connect_timeout": resolve_connect_timeout(connect_timeout, request_timeout),
-    }
-    if isinstance(redis, RedisCluster):
-        return functools.partial(ClusterRouter, redis, **timeouts)
-    pool = redis.connection_pool
-    if uses_sentinel(redis):
-        router_class = MajoritySentinelRouter if needs_majority else SentinelRouter
-        return functools.partial(router_class, cast(SentinelConnectionPool, pool), **timeouts)
-    source = Connector(pool).open
-    return functools.partial(PrimaryRouter, source, uses_tls=has_tls_enabled(pool), **timeouts)
 
 
 def _format_address(options: dict[str, Any]) -> str:

@@ -145,7 +145,6 @@ class ClusterRouter:
         self,
         cluster: RedisCluster,
         on_lost: Callable[[], None],
-        *,
         request_timeout: float,
         connect_timeout: float,
     ) -> None:
