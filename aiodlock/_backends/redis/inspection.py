@@ -22,7 +22,6 @@ from .connection.protocol import (
     RedisConnection,
     SimpleScriptCall,
     decode_text,
-    pack_command,
     parse_pttl,
     translate_connect_error,
 )
@@ -274,11 +273,7 @@ class _NameScan:
 
     async def _execute(self, connection: RedisConnection, *command: str) -> Any:
         async with asyncio.timeout(self.timeout):
-            await connection.send(pack_command(*command))
-            reply = await connection.read()
-        if isinstance(reply, Exception):
-            raise reply
-        return reply
+            return await connection.execute(*command)
 
 
 def _describe_or_raise_scan_error(error: Exception, router: ConnectionRouter) -> str:

@@ -28,7 +28,6 @@ from .protocol import (
     describe_error,
     has_tls_enabled,
     make_timeout_error,
-    pack_command,
 )
 from .router import PrimaryRouter
 
@@ -119,10 +118,7 @@ class SlotMap:
     async def _query(self, node: Endpoint) -> Any:
         try:
             async with aclosing(await self._connector.open(node)) as connection:
-                await connection.send(pack_command("CLUSTER", "SLOTS"))
-                reply = await connection.read()
-            if isinstance(reply, Exception):
-                raise reply
+                reply = await connection.execute("CLUSTER", "SLOTS")
             if not reply:  # The node is new, or was removed from the cluster.
                 raise TransientError("the node reports no hash slots")
         except Exception as error:

@@ -198,6 +198,13 @@ class RedisConnection:
             raise RedisConnectionError("the connection was closed")
         await self.driver.send_packed_command((packed,), check_health=False)
 
+    async def execute(self, *command: str) -> Any:
+        """Send a command and return its reply. An error reply is raised."""
+        await self.send(pack_command(*command))
+        if isinstance(reply := await self.read(), Exception):
+            raise reply
+        return reply
+
     async def switch_to_resp2(self) -> None:
         """Switch the connection to the RESP2 protocol, which has no unsolicited push messages.
 
