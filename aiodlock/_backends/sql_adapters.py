@@ -47,32 +47,33 @@ async def create_sql_adapter(connection: object) -> SqlAdapter:
     """
     if isinstance(connection, BlockingAdapter | RecordedStatement):
         return connection
-    if _is_driver_instance(
-        connection, "sqlalchemy.ext.asyncio", "AsyncSession", "async_scoped_session"
+    if _is_instance(
+        connection,
+        "sqlalchemy.ext.asyncio.AsyncSession",
+        "sqlalchemy.ext.asyncio.async_scoped_session",
     ):
         connection = await connection.connection()  # type: ignore[attr-defined]
-    if _is_driver_instance(connection, "sqlalchemy.ext.asyncio", "AsyncConnection"):
+    if _is_instance(connection, "sqlalchemy.ext.asyncio.AsyncConnection"):
         return await _SqlAlchemyAdapter.from_connection(connection)
     return _create_driver_adapter(connection)
 
 
 def _create_driver_adapter(connection: object) -> SqlAdapter:
-    if _is_driver_instance(connection, "asyncpg", "Connection"):
+    if _is_instance(connection, "asyncpg.Connection", "asyncpg.pool.PoolConnectionProxy"):
         return _AsyncpgAdapter(connection)
-    if _is_driver_instance(connection, "asyncpg.pool", "PoolConnectionProxy"):
-        return _AsyncpgAdapter(connection)
-    if _is_driver_instance(connection, "psycopg", "AsyncConnection"):
+    if _is_instance(connection, "psycopg.AsyncConnection"):
         return _PsycopgAdapter(connection)
-    if _is_driver_instance(connection, "aiosqlite", "Connection"):
+    if _is_instance(connection, "aiosqlite.Connection"):
         return _AiosqliteAdapter(connection)
-    if _is_driver_instance(connection, "sqlite3", "Connection"):
+    if _is_instance(connection, "sqlite3.Connection"):
         return _SqliteAdapter(connection)
     raise TypeError(f"{_SUPPORTED_CONNECTIONS}; got {describe_value(connection)}")
 
 
-def _is_driver_instance(connection: object, module_name: str, *class_names: str) -> bool:
-    module = sys.modules.get(module_name)
-    classes = tuple(getattr(module, name) for name in class_names if hasattr(module, name))
+def _is_instance(connection: object, *class_paths: str) -> bool:
+    """Like `isinstance()`, but takes qualified names. Ignores modules that are not imported."""
+    paths = (path.rpartition(".") for path in class_paths)
+    classes = tuple(getattr(sys.modules.get(module), name, ()) for module, _, name in paths)
     # Monitoring tools often wrap a connection in a proxy whose `__class__` attribute returns the
     # connection's class. asyncpg customizes `isinstance()` in a way that rejects these proxies, so
     # check `__class__` directly.
@@ -207,18 +208,20 @@ def create_blocking_sql_adapter(connection: Any) -> BlockingAdapter:
 
     SQLAlchemy sessions and Django connections connect lazily, so this may open a connection.
     """
-    if _is_driver_instance(connection, "sqlalchemy.orm", "Session", "scoped_session"):
+    if _is_instance(connection, "sqlalchemy.orm.Session", "sqlalchemy.orm.scoped_session"):
         connection = connection.connection()
-    if _is_driver_instance(connection, "sqlalchemy.engine", "Connection"):
+    if _is_instance(connection, "sqlalchemy.engine.Connection"):
         return _BlockingSqlAlchemyAdapter(connection, connection.connection.driver_connection)
-    if _is_driver_instance(
-        connection, "django.utils.connection", "ConnectionProxy"
-    ) or _is_driver_instance(connection, "django.db.backends.base.base", "BaseDatabaseWrapper"):
+    if _is_instance(
+        connection,
+        "django.utils.connection.ConnectionProxy",
+        "django.db.backends.base.base.BaseDatabaseWrapper",
+    ):
         connection.ensure_connection()
         return _DjangoAdapter(connection, connection.connection)
-    if _is_driver_instance(connection, "psycopg", "Connection"):
+    if _is_instance(connection, "psycopg.Connection"):
         return _BlockingPsycopgAdapter(connection, connection)
-    if _is_driver_instance(connection, "psycopg2.extensions", "connection"):
+    if _is_instance(connection, "psycopg2.extensions.connection"):
         return _Psycopg2Adapter(connection, connection)
     return _BlockingSqliteAdapter(connection, connection)
 
@@ -244,10 +247,10 @@ class BlockingAdapter:
     def __init__(self, connection: Any, driver_connection: object) -> None:
         self._connection = connection
         self._driver: SqlAdapter
-        if _is_driver_instance(driver_connection, "sqlite3", "Connection"):
+        if _is_instance(driver_connection, "sqlite3.Connection"):
             self._driver = _SqliteAdapter(driver_connection)
-        elif _is_driver_instance(driver_connection, "psycopg", "Connection") or _is_driver_instance(
-            driver_connection, "psycopg2.extensions", "connection"
+        elif _is_instance(
+            driver_connection, "psycopg.Connection", "psycopg2.extensions.connection"
         ):
             # `_PsycopgAdapter` is meant for async connections, but this class uses it only to read
             # the transaction status. That also works on blocking psycopg 2 and 3 connections.
@@ -355,7 +358,5 @@ class RecordedStatement:
 
 
 def _is_database_error(error: Exception) -> bool:
-    return _is_driver_instance(error, "sqlalchemy.exc", "DBAPIError") or any(
-        _is_driver_instance(error, module, "Error")
-        for module in ("psycopg", "psycopg2", "django.db")
-    )
+    drivers = ("psycopg.Error", "psycopg2.Error")
+    return _is_instance(error, *drivers, "sqlalchemy.exc.DBAPIError", "django.db.Error")
