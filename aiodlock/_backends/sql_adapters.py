@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Coroutine, Sequence
+from contextlib import closing
 from typing import Any, Final, Protocol, TypeVar
 
 from .._core.validation import describe_value
@@ -80,11 +81,13 @@ def _is_instance(connection: object, *class_paths: str) -> bool:
     return issubclass(connection.__class__, classes)
 
 
-class _AsyncpgAdapter:
-    placeholders = ("$1", "$2", "$3")
-
+class _DriverAdapter:
     def __init__(self, connection: Any) -> None:
         self._connection = connection
+
+
+class _AsyncpgAdapter(_DriverAdapter):
+    placeholders = ("$1", "$2", "$3")
 
     def will_use_transaction(self) -> bool:
         return self.in_transaction()
@@ -97,11 +100,8 @@ class _AsyncpgAdapter:
         return row
 
 
-class _PsycopgAdapter:
+class _PsycopgAdapter(_DriverAdapter):
     placeholders = ("%s", "%s", "%s")
-
-    def __init__(self, connection: Any) -> None:
-        self._connection = connection
 
     def will_use_transaction(self) -> bool:
         return self.in_transaction() or not self._connection.autocommit
@@ -123,35 +123,27 @@ class _PsycopgAdapter:
             return await cursor.fetchone() if parameters else None
 
 
-class _SqliteAdapter:
+class _SqliteAdapter(_DriverAdapter):
     """The adapter for sqlite3. Its methods block the event loop, as sqlite3 is synchronous."""
 
     placeholders = ("?", "?", "?")
-
-    def __init__(self, connection: Any) -> None:
-        self._connection = connection
 
     def will_use_transaction(self) -> bool:
         # By default, sqlite3 begins a transaction before the first write. Setting
         # `isolation_level=None` or `autocommit=True` turns that off. The `autocommit` attribute
         # does not exist before Python 3.12, or in aiosqlite.
-        begins_implicitly = self._connection.isolation_level is not None
-        begins_implicitly = (
-            begins_implicitly and getattr(self._connection, "autocommit", None) is not True
-        )
+        autocommits = getattr(self._connection, "autocommit", None) is True
+        begins_implicitly = self._connection.isolation_level is not None and not autocommits
         return self.in_transaction() or begins_implicitly
 
     def in_transaction(self) -> bool:
         return bool(self._connection.in_transaction)
 
     async def fetch_one(self, statement: str, parameters: tuple[Any, ...]) -> Row:
-        cursor = self._connection.cursor()
-        cursor.row_factory = None  # Bypass the user's row factory.
-        try:
+        with closing(self._connection.cursor()) as cursor:
+            cursor.row_factory = None  # Bypass the user's row factory.
             row: Row = cursor.execute(statement, parameters).fetchone()
             return row
-        finally:
-            cursor.close()
 
 
 class _AiosqliteAdapter(_SqliteAdapter):
@@ -223,7 +215,7 @@ def create_blocking_sql_adapter(connection: Any) -> BlockingAdapter:
         return _BlockingPsycopgAdapter(connection, connection)
     if _is_instance(connection, "psycopg2.extensions.connection"):
         return _Psycopg2Adapter(connection, connection)
-    return _BlockingSqliteAdapter(connection, connection)
+    return BlockingAdapter(connection, connection)
 
 
 def run_without_suspending(coroutine: Coroutine[Any, Any, _T]) -> _T:
@@ -270,11 +262,7 @@ class BlockingAdapter:
         return self._driver.in_transaction()
 
     async def fetch_one(self, statement: str, parameters: tuple[Any, ...]) -> Row:
-        raise NotImplementedError
-
-
-class _BlockingSqliteAdapter(BlockingAdapter):
-    async def fetch_one(self, statement: str, parameters: tuple[Any, ...]) -> Row:
+        """Run the statement on sqlite3. Subclasses support the other kinds of connection."""
         return await self._driver.fetch_one(statement, parameters)
 
 
