@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from redis.asyncio import Redis
-from redis.asyncio.client import Pipeline
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
 from ...diagnostics import DiagnosticsConfig
@@ -51,7 +50,7 @@ class ProbeConnection:
         self.reply_timeout = config.request_timeout + connect_timeout
         self.time_limit = PROBE_TIMEOUT_S + _CONNECTION_COUNT * connect_timeout
         # Use a separate connection for Pub/Sub, as a lock client does.
-        self.redis, self.subscriber = self._create_clients()
+        self.redis, self.subscriber = self._create_probe_client(), self._create_probe_client()
         self.has_responded = False
         self._deadline = time.monotonic() + self.time_limit
 
@@ -60,11 +59,28 @@ class ProbeConnection:
         if time.monotonic() > self._deadline:
             raise ProbeTimeoutError
 
-    def _create_clients(self, **credentials: None) -> tuple[Redis, Redis]:
-        timeout_s = self.reply_timeout
-        return _create_probe_client(self._url, timeout_s, **credentials), _create_probe_client(
-            self._url, timeout_s, **credentials
+    def _create_client(self, **options: Any) -> Redis:
+        """Create a client in which `options` and `reply_timeout` override the URL's settings."""
+        redis = self._url.create_node_client()
+        redis.connection_pool.connection_kwargs.update(
+            options, socket_timeout=self.reply_timeout, socket_connect_timeout=self.reply_timeout
         )
+        return redis
+
+    def _create_probe_client(self, **credentials: None) -> Redis:
+        # Override the encoding options in the URL, so that a reply need not be valid UTF-8.
+        redis = self._create_client(
+            decode_responses=True,
+            encoding="utf-8",
+            encoding_errors="surrogateescape",
+            protocol=2,
+            **NO_DRIVER_INFO_OPTIONS,
+            **credentials,
+        )
+        # Disable reply parsing, because redis-py would convert an ID in `INFO`, such as `run_id`,
+        # to a number if the ID happens to look like one.
+        redis.response_callbacks.clear()
+        return redis
 
     async def log_in(self) -> None:
         """Check that a lock client could log in, then open the connection for the diagnostics.
@@ -74,15 +90,14 @@ class ProbeConnection:
         the URL can make its login fail even though the lock client's login succeeded. In that case,
         this method reconnects without credentials.
         """
-        lock_redis = self._url.create_node_client()
-        _set_timeouts(lock_redis, self.reply_timeout)
-        async with lock_redis:
+        async with self._create_client() as lock_redis:
             await _connect(lock_redis)
         try:
             await _connect(self.redis)
         except AuthenticationError:
             await self.aclose()
-            self.redis, self.subscriber = self._create_clients(username=None, password=None)
+            self.redis = self._create_probe_client(username=None, password=None)
+            self.subscriber = self._create_probe_client(username=None, password=None)
             await _connect(self.redis)
 
     @contextlib.contextmanager
@@ -111,7 +126,7 @@ class ProbeConnection:
         self.check_deadline()
         async with self.redis.pipeline(transaction=False) as pipe:
             for command in commands:
-                _add_to_pipeline(pipe, command)
+                pipe.execute_command(*command)
             replies: list[Any] = await pipe.execute(raise_on_error=False)
         return replies
 
@@ -126,36 +141,7 @@ class ProbeTimeoutError(Exception):
     """The server responded too slowly for all checks to finish."""
 
 
-def _create_probe_client(url: RedisUrl, request_timeout: float, **credentials: None) -> Redis:
-    redis = url.create_node_client()
-    _set_timeouts(redis, request_timeout)
-    # Override the encoding options in the URL, so that a reply need not be valid UTF-8.
-    redis.connection_pool.connection_kwargs.update(
-        decode_responses=True,
-        encoding="utf-8",
-        encoding_errors="surrogateescape",
-        protocol=2,
-        **NO_DRIVER_INFO_OPTIONS,
-        **credentials,
-    )
-    # Disable reply parsing, because redis-py would convert an ID in `INFO`, such as `run_id`, to a
-    # number if the ID happens to look like one.
-    redis.response_callbacks.clear()
-    return redis
-
-
-def _set_timeouts(redis: Redis, request_timeout: float) -> None:
-    # Override any timeouts in the URL.
-    redis.connection_pool.connection_kwargs.update(
-        socket_timeout=request_timeout, socket_connect_timeout=request_timeout
-    )
-
-
 async def _connect(redis: Redis) -> None:
     """Connect and log in, without running any other command."""
     pool = redis.connection_pool
     await pool.release(await get_connection(pool))
-
-
-def _add_to_pipeline(pipe: Pipeline, command: tuple[str | int, ...]) -> None:
-    pipe.execute_command(*command)
