@@ -16,21 +16,14 @@ def run_quorum_checks(nodes: Sequence[ServerFacts]) -> list[DiagnosticResult]:
     If there are no problems, return a single finding with the number of node failures that the
     quorum can tolerate.
     """
-    checks = (
-        _check_availability,
-        _check_node_count,
-        _check_node_independence,
-        _check_nodes_are_standalone,
-    )
-    findings = [
-        DiagnosticResult(finding_id, text, "")
-        for check in checks
-        for finding_id, text in check(nodes)
+    problems = [
+        *_check_availability(nodes),
+        *_check_node_count(nodes),
+        *_check_node_independence(nodes),
+        *_check_nodes_are_standalone(nodes),
     ]
-    if findings:
-        return findings
-    tolerated = (len(nodes) - 1) // 2
-    return [DiagnosticResult("quorum", f"{len(nodes)} nodes; {tolerated} can fail", "")]
+    results = problems or [("quorum", f"{len(nodes)} nodes; {(len(nodes) - 1) // 2} can fail")]
+    return [DiagnosticResult(finding_id, text, "") for finding_id, text in results]
 
 
 def _check_availability(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
