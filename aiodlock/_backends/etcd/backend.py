@@ -113,7 +113,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         self._lease_pool = EtcdLeasePool(gateway)
         self._delete_batcher = DeleteBatcher(gateway)
         self._watcher = DeletionWatcher(gateway, prefix, request_timeout)
-        # Each of these three dictionaries has at most one entry per acquiring task.
+        # Each of these two dictionaries has at most one entry per acquiring task.
         self._names_by_token: dict[str, str] = {}
         self._local_waiters: dict[str, _LocalWaiters] = {}
         self._cleanup = CleanupTasks()
