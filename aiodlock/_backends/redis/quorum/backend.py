@@ -133,7 +133,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
 
     @property
     def is_connecting(self) -> bool:
-        return 2 * sum(node.is_connecting for node in self._nodes) >= len(self._nodes)
+        return 2 * sum(node.router.is_connecting for node in self._nodes) >= len(self._nodes)
 
     async def acquire(
         self,

@@ -65,19 +65,14 @@ class QuorumNode:
             # Redlock needs only a majority of the nodes, so do not wait for this node to recover.
             probe_once=True,
         )
-        # The start time and future of each unanswered request, oldest first.
-        self._pending: dict[int, tuple[float, asyncio.Future[Any]]] = {}
-        self._last_request_id = 0
+        # The start time of each unanswered request, oldest first.
+        self._pending: dict[asyncio.Future[Any], float] = {}
         self._last_reply_at = self._loop.time()
         self._failure_count = 0  # The number of consecutive failures.
         self._retry_at = 0.0
         self._last_error: LockError | TransientError = TransientError("no reply yet")
         self._is_closing = False
         self._cleanup = Cleanup(_MAX_RELEASE_RETRIES_IN_FLIGHT, lambda: self._is_closing)
-
-    @property
-    def is_connecting(self) -> bool:
-        return self.router.is_connecting
 
     @property
     def should_skip(self) -> bool:
@@ -87,7 +82,7 @@ class QuorumNode:
             # After a failure, skip the node until its retry time. Then send it only one request at
             # a time until it has recovered.
             return now < self._retry_at or bool(self._pending)
-        for requested_at, _ in self._pending.values():
+        for requested_at in self._pending.values():
             return now - max(requested_at, self._last_reply_at) > _UNRESPONSIVE_AFTER_S
         return False
 
@@ -109,16 +104,14 @@ class QuorumNode:
         """
         # Do not repeat the request on a second connection if this node is unresponsive.
         call.can_hedge = False
-        self._last_request_id += 1
-        request_id, now = self._last_request_id, self._loop.time()
+        now = self._loop.time()
         future = self._executor.try_submit(call, now + timeout)
         if future is None:
             future = self._execute_in_background(call, timeout, retry=retry)
             retry = False
-        self._pending[request_id] = now, future
-        deadline = now + timeout
+        self._pending[future] = now
         future.add_done_callback(
-            partial(self._on_request_done, request_id, call, deadline, on_reply, retry)
+            partial(self._on_request_done, call, now + timeout, on_reply, retry)
         )
         return future
 
@@ -148,7 +141,7 @@ class QuorumNode:
         self._is_closing = True
         await self._cleanup.aclose()
         while self._pending:
-            await asyncio.wait([future for _, future in self._pending.values()])
+            await asyncio.wait(tuple(self._pending))
         await self.router.aclose()
 
     def _execute_in_background(
@@ -166,14 +159,13 @@ class QuorumNode:
 
     def _on_request_done(
         self,
-        request_id: int,
         call: ScriptCall,
         deadline: float,
         on_reply: ReplyCallback,
         retry: bool,
         future: asyncio.Future[Any],
     ) -> None:
-        requested_at, _ = self._pending.pop(request_id)
+        requested_at = self._pending.pop(future)
         if future.cancelled():
             on_reply(TransientError("the request was abandoned"))
             return
@@ -184,9 +176,9 @@ class QuorumNode:
         timeout = deadline - self._loop.time()
         if retry and isinstance(reply, TransientError) and timeout > 0:
             retry_future = self._execute_in_background(call, timeout, retry=True)
-            self._pending[request_id] = self._loop.time(), retry_future
+            self._pending[retry_future] = self._loop.time()
             retry_future.add_done_callback(
-                partial(self._on_request_done, request_id, call, deadline, on_reply, False)
+                partial(self._on_request_done, call, deadline, on_reply, False)
             )
             return
         self._update_health(reply, requested_at)
