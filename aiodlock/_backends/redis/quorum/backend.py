@@ -71,6 +71,7 @@ _T = TypeVar("_T")
 
 # A node's reply, or the error if the request failed.
 _NodeReply: TypeAlias = "list[Any] | LockError | TransientError"
+_Repair: TypeAlias = Callable[[], None]
 
 # How long `inspect` waits before querying the nodes again if their replies were inconclusive.
 _RETRY_DELAY_S: Final = 0.05
@@ -218,12 +219,13 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         contender = lease.acquisition.get_backend_state()
         if self._duplicate_node_message:
             return TransientError(self._duplicate_node_message)
+        repair = partial(self._restore_lease_on_nodes, contender, ttl_ms, timeout)
         try:
-            result = await self._confirm_lease(contender, ttl_ms, timeout=timeout, repair=True)
+            result = await self._confirm_lease(contender, ttl_ms, timeout=timeout, repair=repair)
         except (LockError, TransientError) as error:
             return error
         if not isinstance(result, NotOwned) and not contender.is_released:
-            self._restore_lease_on_nodes(contender, ttl_ms, timeout)
+            repair()
         return result
 
     async def release(
@@ -457,14 +459,14 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             round_.record_failure(index, reply)
 
     async def _confirm_lease(
-        self, contender: QuorumContender, ttl_ms: int, *, timeout: float, repair: bool = False
+        self, contender: QuorumContender, ttl_ms: int, timeout: float, repair: _Repair = noop
     ) -> float | NotOwned:
         """Extend the lease and store its fencing token on a majority of the nodes.
 
         Return the lease's new deadline, or `NotOwned` if too few nodes still have the lease.
 
         After a majority has extended the lease, a slower node may reply that it does not have the
-        lease. If `repair` is true, the lease is restored on that node as soon as its reply arrives.
+        lease. `repair` is called as soon as that reply arrives, to restore the lease on that node.
         """
         sent_at = clock.now()
         round_: VotingRound[int | str | None] = VotingRound(len(self._nodes), timeout)
@@ -480,16 +482,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 round_.record_failure(index, TransientError("not connected yet"))
             else:
                 call = build_confirm_call(node_state.acquisition, ttl_ms, contender.fencing_token)
-                repair_nodes = (
-                    partial(self._restore_lease_on_nodes, contender, ttl_ms, timeout)
-                    if repair
-                    else None
-                )
-                node.request(
-                    call,
-                    timeout,
-                    partial(self._on_confirm_reply, contender, index, round_, repair_nodes),
-                )
+                on_reply = partial(self._on_confirm_reply, contender, index, round_, repair)
+                node.request(call, timeout, on_reply)
         outcome = await round_.wait()
         if outcome == "yes":
             return clock.compute_deadline(sent_at, ttl_ms)
@@ -505,7 +499,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         contender: QuorumContender,
         index: int,
         round_: VotingRound[int | str | None],
-        repair_nodes: Callable[[], None] | None,
+        repair: _Repair,
         reply: _NodeReply,
     ) -> None:
         if isinstance(reply, WrongLockTypeError):
@@ -518,8 +512,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             contender.node_states[index].mark_lease_missing()
             current_value = None if contender.is_shared else decode_optional_text(reply[1])
             round_.vote(index, current_value, is_yes=False)
-            if repair_nodes is not None and round_.has_majority and not contender.is_released:
-                repair_nodes()
+            if round_.has_majority and not contender.is_released:
+                repair()
 
     def _send_fencing_token_to_late_node(self, contender: QuorumContender, index: int) -> None:
         """Send the quorum's fencing token to a node that granted the lock after voting ended.
