@@ -121,15 +121,11 @@ class LockInspector:
 
     async def break_lease(self, current_value: str) -> bool:
         """Remove the lease or cooldown that has this value. Return whether it still existed."""
-        parsed = tokens.parse_lock_value(current_value)
         # Identify a lease by its owner token, but a cooldown by the lock's whole value. All of a
         # client's cooldowns have the same owner token. If cooldowns were matched by that token, a
         # delayed request could end a later cooldown by mistake.
-        token = (
-            parsed.owner_token
-            if parsed and not tokens.is_cooldown(current_value)
-            else current_value
-        )
+        is_cooldown = tokens.is_cooldown(current_value)
+        token = current_value if is_cooldown else tokens.identify_owner(current_value)
         request = self._get_or_create_runtime().backend.force_release(
             self._name,
             token,

@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from .errors import NoMajorityError
-from .tokens import Access, parse_access_mode, parse_lock_value
+from .tokens import Access, identify_owner, parse_access_mode, parse_lock_value
 
 
 class GraceStatus(NamedTuple):
@@ -61,8 +61,7 @@ class HolderRecord(NamedTuple):
     @property
     def owner_token(self) -> str:
         """The holder's owner token. With Redlock, it is the same on every node."""
-        parsed = parse_lock_value(self.value)
-        return parsed.owner_token if parsed else self.value
+        return identify_owner(self.value)
 
 
 class WaiterRecord(NamedTuple):

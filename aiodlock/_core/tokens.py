@@ -189,6 +189,12 @@ def parse_owner_token(value: str) -> str:
     return value.partition("/")[0]
 
 
+def identify_owner(value: str) -> str:
+    """Return the owner token in a lease's value, or the whole value if another library wrote it."""
+    parsed = parse_lock_value(value)
+    return parsed.owner_token if parsed else value
+
+
 def parse_fencing_token(value: str) -> int:
     """Return the fencing token part of a stored lock value. The value must be well-formed."""
     return int(value.rpartition("/")[2])

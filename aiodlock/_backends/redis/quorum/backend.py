@@ -602,12 +602,6 @@ def _on_inspect_reply(
         round_.record_failure(index, reply)
 
 
-def _parse_owner_token(value: str | None) -> str | None:
-    """Return the owner token of a lock value, dropping the node-specific fencing token."""
-    parsed = tokens.parse_lock_value(value or "")
-    return parsed.owner_token if parsed else value
-
-
 def _find_holder(round_: VotingRound[Granted | Refused]) -> Refused | None:
     """Return a refusal that names the lock's holder, or None if the vote is split.
 
@@ -615,7 +609,7 @@ def _find_holder(round_: VotingRound[Granted | Refused]) -> Refused | None:
     them holds the lock. Readers do not compete, and each node may name a different one.
     """
     refusals = [reply for reply in round_.replies.values() if isinstance(reply, Refused)]
-    owners = [_parse_owner_token(refusal.value) or "" for refusal in refusals]
+    owners = [tokens.identify_owner(refusal.value) for refusal in refusals]
     for refusal, owner in zip(refusals, owners, strict=True):
         has_majority = owners.count(owner) >= round_.tally.majority
         if has_majority or tokens.parse_access_mode(owner) == "reading":
