@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TypeVar
 
 from . import tokens
-from .backend import NOT_A_LOCK, SupportsResultCache, make_wrong_type_error, translate_errors
+from .backend import (
+    NOT_A_LOCK,
+    Backend,
+    SupportsResultCache,
+    make_wrong_type_error,
+    translate_errors,
+)
 from .records import HolderRecord, LockSnapshot, ResultRecord
 from .runtime import ClientRuntime
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,13 +130,10 @@ class LockInspector:
         # delayed request could end a later cooldown by mistake.
         is_cooldown = tokens.is_cooldown(current_value)
         token = current_value if is_cooldown else tokens.identify_owner(current_value)
-        request = self._get_or_create_runtime().backend.force_release(
-            self._name,
-            token,
-            is_shared=self._is_shared,
-            timeout=self._timeout,
-        )
-        released = await self._translate_errors(request)
+        with self._use_backend() as backend:
+            released = await backend.force_release(
+                self._name, token, is_shared=self._is_shared, timeout=self._timeout
+            )
         # If the first attempt removed the lease but its response was lost, the retry finds nothing
         # to remove. The lease existed when the caller read `current_value` just before this call,
         # so if the request was retried, assume that the first attempt removed it.
@@ -140,11 +141,9 @@ class LockInspector:
 
     async def discard_result(self, result: ResultRecord) -> None:
         """Delete a result that `LockClient.once` cached, unless a newer one has replaced it."""
-        backend, timeout = self._get_or_create_runtime().backend, self._timeout
-        assert isinstance(backend, SupportsResultCache)
-        await self._translate_errors(
-            backend.discard_result(self._name, result.fencing_token, timeout=timeout)
-        )
+        with self._use_backend() as backend:
+            assert isinstance(backend, SupportsResultCache)
+            await backend.discard_result(self._name, result.fencing_token, timeout=self._timeout)
 
     async def discard_result_cached_by(
         self, holders: Sequence[HolderRecord]
@@ -155,11 +154,11 @@ class LockInspector:
         result between those two steps. To delete such a result, `break_lock` calls this method
         after removing the holders.
         """
-        backend, timeout = self._get_or_create_runtime().backend, self._timeout
         fencing_tokens = {record.fencing_token for record in holders if record.access is None}
-        if not fencing_tokens or not isinstance(backend, SupportsResultCache):
-            return None
-        result = (await self._translate_errors(backend.inspect(self._name, timeout=timeout))).result
+        with self._use_backend() as backend:
+            if not fencing_tokens or not isinstance(backend, SupportsResultCache):
+                return None
+            result = (await backend.inspect(self._name, timeout=self._timeout)).result
         if result is None or result.fencing_token not in fencing_tokens:
             return None
         await self.discard_result(result)
@@ -167,22 +166,21 @@ class LockInspector:
 
     async def fetch_snapshot(self) -> LockSnapshot:
         """Return the state of the lock, including the owner tokens that `inspect` omits."""
-        return await self._translate_errors(self._fetch_validated_snapshot())
-
-    async def _fetch_validated_snapshot(self) -> LockSnapshot:
-        is_shared, timeout = self._is_shared, self._timeout
-        snapshot = await self._get_or_create_runtime().backend.inspect(self._name, timeout=timeout)
-        if snapshot.foreign_type or any(
-            (record.access is not None) != is_shared for record in snapshot.holders
-        ):
-            raise make_wrong_type_error(self._name)
-        if snapshot.undecided and not is_shared:
-            raise snapshot.undecided
+        with self._use_backend() as backend:
+            snapshot = await backend.inspect(self._name, timeout=self._timeout)
+            if snapshot.foreign_type or any(
+                (record.access is not None) != self._is_shared for record in snapshot.holders
+            ):
+                raise make_wrong_type_error(self._name)
+            if snapshot.undecided and not self._is_shared:
+                raise snapshot.undecided
         return snapshot
 
-    async def _translate_errors(self, call: Awaitable[_T]) -> _T:
+    @contextmanager
+    def _use_backend(self) -> Iterator[Backend]:
+        """Yield the client's backend, and convert its errors to public ones."""
         with translate_errors(f"Request for lock {self._name!r} failed", name=self._name):
-            return await call
+            yield self._get_or_create_runtime().backend
 
 
 def _make_lock_info(snapshot: LockSnapshot) -> LockInfo:
