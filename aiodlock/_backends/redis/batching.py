@@ -11,7 +11,7 @@ from redis.exceptions import ClusterCrossSlotError, ResponseError
 from ..._core import clock
 from ..._core.backend import LeaseRef
 from ..._core.errors import LockError, TransientError
-from .commands import AcquisitionState, SharedExtendCall
+from .commands import AcquisitionState, build_shared_extend_call
 from .connection.executor import ScriptExecutor
 from .connection.protocol import LuaScript, ScriptCall, pack_args
 
@@ -131,8 +131,8 @@ class ExtendBatcher:
     async def _extend_shared_lease(
         self, lease: LeaseRef[AcquisitionState], ttl_ms: int, timeout: float
     ) -> tuple[int, Any] | LockError | TransientError:
-        call = SharedExtendCall(lease.acquisition, lease.value, ttl_ms=ttl_ms)
         try:
-            return call.parse_reply(await self._executor.execute(call, timeout))
+            reply = await self._executor.execute(build_shared_extend_call(lease, ttl_ms), timeout)
         except (LockError, TransientError) as error:
             return error
+        return (1, reply[1]) if reply[0] else (0, None)

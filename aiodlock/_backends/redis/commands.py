@@ -404,24 +404,15 @@ class _SharedHolderCall(SimpleScriptCall):
         return reply == [0] or (len(reply) == 2 and reply[0] == 1 and type(reply[1]) is int)
 
 
-class SharedExtendCall(_SharedHolderCall):
-    """Extends a lease on a shared lock.
+def build_shared_extend_call(lease: LeaseRef[AcquisitionState], ttl_ms: int) -> ScriptCall:
+    """Build the call that extends a lease on a shared lock.
 
     These calls are not batched, because several shared leases rarely need to be extended at the
     same time.
     """
-
-    def __init__(
-        self, acquisition: Acquisition[AcquisitionState], value: str, *, ttl_ms: int
-    ) -> None:
-        fencing_token = str(tokens.parse_fencing_token(value))
-        keys = acquisition.get_backend_state().keys
-        args = acquisition.token, str(ttl_ms), fencing_token
-        super().__init__(SHARED_EXTEND, acquisition.name, [keys.lock, keys.grants], *args)
-
-    def parse_reply(self, reply: list[Any]) -> tuple[int, Any]:
-        """Return `(1, remaining ms)` if the lease was extended, or else `(0, None)`."""
-        return reply[0], reply[1] if reply[0] else None
+    name, keys = lease.acquisition.name, lease.acquisition.get_backend_state().keys
+    args = lease.acquisition.token, str(ttl_ms), str(tokens.parse_fencing_token(lease.value))
+    return _SharedHolderCall(SHARED_EXTEND, name, [keys.lock, keys.grants], *args)
 
 
 def build_confirm_call(
