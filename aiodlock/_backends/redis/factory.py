@@ -36,7 +36,7 @@ from .compat import (
 from .connection.cluster import ClusterRouter
 from .connection.protocol import Connector, has_tls_enabled
 from .connection.router import ConnectionRouter, PrimaryRouter
-from .connection.sentinel import MajoritySentinelRouter, SentinelRouter, uses_sentinel
+from .connection.sentinel import MajorityMonitor, SentinelMonitor, SentinelRouter, uses_sentinel
 from .grace import CLUSTER_UNSUPPORTED_REASON, GraceBackend
 from .inspection import RedisServer
 from .quorum.backend import QuorumBackend
@@ -154,8 +154,8 @@ class RedisFactory(BackendFactory):
             return ClusterRouter(self.redis, on_lost, *timeouts)
         pool = self.redis.connection_pool
         if uses_sentinel(self.redis):
-            router_class = MajoritySentinelRouter if self._has_grace_periods else SentinelRouter
-            return router_class(cast(SentinelConnectionPool, pool), on_lost, *timeouts)
+            monitor = MajorityMonitor if self._has_grace_periods else SentinelMonitor
+            return SentinelRouter(cast(SentinelConnectionPool, pool), monitor, on_lost, *timeouts)
         source = Connector(pool).open
         return PrimaryRouter(source, on_lost, *timeouts, uses_tls=has_tls_enabled(pool))
 

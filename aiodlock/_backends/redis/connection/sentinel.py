@@ -564,18 +564,15 @@ class SentinelMultiplexer(Multiplexer):
 class SentinelRouter(PrimaryRouter):
     """The router for a redis-py client that was created with `Sentinel.master_for`."""
 
-    _monitor_class: Callable[[Sentinel, str, float], SentinelMonitor] = SentinelMonitor
-
     def __init__(
         self,
         pool: SentinelConnectionPool,
+        monitor_class: type[SentinelMonitor],
         on_lost: Callable[[], None],
         request_timeout: float,
         connect_timeout: float,
     ) -> None:
-        self._monitor = self._monitor_class(
-            pool.sentinel_manager, pool.service_name, connect_timeout
-        )
+        self._monitor = monitor_class(pool.sentinel_manager, pool.service_name, connect_timeout)
         self._connector = Connector(pool)
         super().__init__(
             self._connect_to_primary,
@@ -588,6 +585,10 @@ class SentinelRouter(PrimaryRouter):
     @property
     def is_connecting(self) -> bool:
         return super().is_connecting or self._monitor.is_connecting
+
+    @property
+    def epoch(self) -> int | None:
+        return self._monitor.epoch
 
     async def verify_primary(self, connection: RedisConnection) -> None:
         await self._monitor.verify_primary(connection.driver)
@@ -615,16 +616,6 @@ class SentinelRouter(PrimaryRouter):
         return SentinelMultiplexer(
             connection, self._request_timeout, self._on_multiplexer_lost, self._monitor
         )
-
-
-class MajoritySentinelRouter(SentinelRouter):
-    """The router for `failover_grace`. A majority of the Sentinels must agree on the primary."""
-
-    _monitor_class = MajorityMonitor
-
-    @property
-    def epoch(self) -> int | None:
-        return self._monitor.epoch
 
 
 def uses_sentinel(client: Redis | RedisCluster) -> TypeGuard[Redis]:
