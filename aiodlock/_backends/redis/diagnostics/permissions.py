@@ -24,7 +24,7 @@ from ..keys import LockKeys, build_keys
 from .facts import format_server_error
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from .connection import ProbeConnection
 
@@ -78,8 +78,8 @@ async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
     templates = _REQUIRED_COMMANDS + (_CLUSTER_COMMANDS if facts.has_cluster_url else ())
     commands = [tuple(placeholders.get(arg, arg) for arg in template) for template in templates]
     replies = await probe.execute_many(*commands)
-    facts.denied = _find_denied_rules(commands, replies, probe.config.prefix)
-    rules = facts.denied.keys()
+    facts.denied = list(dict.fromkeys(_find_denied_rules(commands, replies, probe.config.prefix)))
+    rules = set(facts.denied)
     if is_local and not {"+set", "+del", f"~{probe.config.prefix}*"} & rules:
         await _probe_write(probe, key)
     if is_local and not facts.write_error:
@@ -115,23 +115,18 @@ def _is_denied(error: Exception) -> bool:
 
 def _find_denied_rules(
     commands: list[tuple[str, ...]], replies: list[Any], prefix: str
-) -> dict[str, str]:
-    """Return a dict that maps each missing ACL rule to the server's error message."""
-    denied = {}
+) -> Iterator[str]:
+    """Yield the missing ACL rule for each command that was denied."""
     for command, reply in zip(commands, replies, strict=True):
         if not isinstance(reply, Exception) or not _is_denied(reply):
             continue
-        message = str(reply)
+        name = command[0].lower()
+        if is_key_denied(reply):
+            yield f"~{prefix}*"
         # A script also fails if a command inside it is denied. Skip such errors, because each of
         # those commands is tested separately.
-        if (
-            command[0].startswith("EVAL")
-            and command[0].lower() not in message.lower()
-            and not is_key_denied(reply)
-        ):
-            continue
-        denied[_infer_missing_acl_rule(command, reply, prefix)] = message
-    return denied
+        elif not name.startswith("eval") or name in str(reply).lower():
+            yield f"+{name}|{command[1].lower()}" if name == "cluster" else f"+{name}"
 
 
 def _record_failed_commands(
@@ -147,15 +142,6 @@ def _record_failed_commands(
             failed.setdefault(format_server_error(reply), []).append(command[0])
     for message, command_names in failed.items():
         probe.facts.failed[", ".join(command_names)] = message
-
-
-def _infer_missing_acl_rule(command: tuple[str, ...], error: Exception, prefix: str) -> str:
-    if is_key_denied(error):
-        return f"~{prefix}*"
-    name = command[0].lower()
-    if name == "asking":
-        return name
-    return f"+{name}|{command[1].lower()}" if name == "cluster" else f"+{name}"
 
 
 async def _probe_write(probe: ProbeConnection, key: str) -> None:
