@@ -276,9 +276,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
                 released = await contender.release(cooldown_until)
             if released.removed and contender.lease is not None and cooldown_until is not None:
                 revoke = partial(self._revoke_lease, acquisition.name, contender.lease.id)
-                # Schedule the key's deletion for the end of the cooldown. If a deletion is still
-                # scheduled for this lock's previous cooldown, it is obsolete, so cancel it.
-                self._cleanup.cancel(acquisition.name)
+                # Schedule the key's deletion for the end of the cooldown.
                 self._cleanup.schedule(acquisition.name, cooldown_until, revoke)
             return released
 

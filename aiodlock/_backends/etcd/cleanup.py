@@ -13,7 +13,7 @@ import itertools
 import math
 import random
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from ..._core import clock
@@ -31,28 +31,21 @@ class CleanupTasks:
     """
 
     def __init__(self) -> None:
-        self._tasks: dict[Hashable, asyncio.Task[None]] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
         self._is_closed = False
 
-    def schedule(
-        self, target: Hashable, start_at: float, request: Callable[[], Awaitable[object]]
-    ) -> None:
-        """Run `request` at `start_at`, unless a cleanup of `target` is already scheduled."""
-        if not self._is_closed and target not in self._tasks:
-            task = create_shared_task(
-                _retry_until_success(request, start_at), name="aiodlock cleanup"
-            )
-            self._tasks[target] = task
-            task.add_done_callback(lambda _: self._forget(target, task))
+    def schedule(self, name: str, when: float, request: Callable[[], Awaitable[object]]) -> None:
+        """Run `request` at `when`, and cancel the obsolete cleanup of an earlier cooldown."""
+        if name in self._tasks:
+            self._tasks.pop(name).cancel()
+        if not self._is_closed:
+            task = create_shared_task(_retry_until_success(request, when), name="aiodlock cleanup")
+            self._tasks[name] = task
+            task.add_done_callback(lambda _: self._forget(name, task))
 
-    def cancel(self, target: Hashable) -> None:
-        """Cancel the cleanup of `target`, if one is scheduled."""
-        if (task := self._tasks.pop(target, None)) is not None:
-            task.cancel()
-
-    def _forget(self, target: Hashable, task: asyncio.Task[None]) -> None:
-        if self._tasks.get(target) is task:
-            del self._tasks[target]
+    def _forget(self, name: str, task: asyncio.Task[None]) -> None:
+        if self._tasks.get(name) is task:
+            del self._tasks[name]
 
     async def aclose(self) -> None:
         """Cancel all tasks, and accept no new ones."""
