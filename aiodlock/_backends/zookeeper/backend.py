@@ -99,12 +99,10 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         acquisition.was_sent = acquisition.needs_release = True
         if refused := contender.poll_from_cache(waiter_ttl_ms):
             return refused
-        request = self._requests.start(
-            contender.acquire(
-                lambda: self._get_or_create_queue(acquisition.name, ttl_ms), ttl_ms, waiter_ttl_ms
-            )
+        request = contender.acquire(
+            lambda: self._get_or_create_queue(acquisition.name, ttl_ms), ttl_ms, waiter_ttl_ms
         )
-        result = await self._wait_for_reply(acquisition.name, request, timeout)
+        result = await self._request(acquisition.name, request, timeout)
         acquisition.needs_release = contender.queue is not None
         return result
 
@@ -269,12 +267,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             waiter.wake()
 
     async def _request(self, name: str, request: Coroutine[Any, Any, _T], timeout: float) -> _T:
-        return await self._wait_for_reply(name, self._requests.start(request), timeout)
-
-    async def _wait_for_reply(self, name: str, request: asyncio.Task[_T], timeout: float) -> _T:
         deadline = clock.now() + timeout
         try:
-            return await wait_for_reply(request, timeout)
+            return await wait_for_reply(self._requests.start(request), timeout)
         except protocol.RequestDeniedError as error:
             message = f"ZooKeeper rejected the request for {name!r}: {error}"
         # ZooKeeper accepts any password at login, but denies later requests if it was wrong. The
@@ -305,9 +300,8 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         self, name: str, request: bytes, timeout: float
     ) -> protocol.ReplyReader | None:
         async def read() -> protocol.ReplyReader | None:
-            return await (await self._get_or_create_any_session().ensure_connected()).request(
-                request
-            )
+            connection = await self._get_or_create_any_session().ensure_connected()
+            return await connection.request(request)
 
         return await self._request_with_retry(name, read, timeout)
 

@@ -68,10 +68,6 @@ class ZooKeeperContender:
         self._wake_waiter = wake_waiter
         self._mutex = asyncio.Lock()  # Serializes creating and deleting the znode.
 
-    @property
-    def has_znode(self) -> bool:
-        return self._znode is not None
-
     def poll_from_cache(self, waiter_ttl_ms: int) -> Refused | None:
         """Return a waiter's status from the cached queue, or None if the server must be asked.
 
@@ -139,15 +135,12 @@ class ZooKeeperContender:
         if queue is None:
             return ReleaseResult(False, None, self._delete_was_sent)
         async with self._mutex:
-            had_znode, was_retried = self.has_znode, self._delete_was_sent
+            had_znode, was_retried = self._znode is not None, self._delete_was_sent
             removed = await self._delete_znode()
             if removed or not had_znode or queue.session.has_ended:
                 return ReleaseResult(removed, None, was_retried)
-            return ReleaseResult(
-                False,
-                await _fetch_holder(queue, await queue.session.ensure_connected()),
-                was_retried,
-            )
+            holder = await _fetch_holder(queue, await queue.session.ensure_connected())
+            return ReleaseResult(False, holder, was_retried)
 
     def attach_to_queue(self, queue: LockQueue) -> None:
         self.queue = queue
