@@ -11,6 +11,7 @@ import contextlib
 import logging
 import math
 import random
+import sys
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
@@ -20,7 +21,7 @@ from .._core.errors import LockError, PermissionDeniedError
 from .._core.lock import Lock, get_inspector
 from .._core.options import Backoff
 from .._core.policy import LockPolicy
-from .._core.tasks import can_await_during_exit, wait_shielded
+from .._core.tasks import can_await_during_exit, cancel_and_wait_shielded
 
 _log = logging.getLogger("aiodlock")
 
@@ -84,19 +85,11 @@ class CooldownShortener:
     async def run_in_background(self) -> AsyncIterator[None]:
         """Check the cooldown periodically in the background until the `async with` block exits."""
         task = asyncio.create_task(self._run(), name=f"aiodlock cooldown {self._lock.name!r}")
-        is_await_allowed = True
         try:
             yield
-        except BaseException as error:
-            is_await_allowed = can_await_during_exit(error)
-            raise
         finally:
-            if (
-                is_await_allowed
-                and task.cancel()
-                and (cancelled := await wait_shielded(task, timeout=math.inf))
-            ):
-                raise cancelled
+            if can_await_during_exit(sys.exception()):
+                await cancel_and_wait_shielded(task)
 
     async def _run(self) -> None:
         interval = min(max(self._every, _MIN_CHECK_INTERVAL_S), _MAX_CHECK_INTERVAL_S)

@@ -12,13 +12,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import math
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Final, TypeAlias
 
 from ..._core.errors import LockError
 from ..._core.lock import Lock
-from ..._core.tasks import wait_shielded
+from ..._core.tasks import cancel_and_wait_shielded
 from .group import PartitionGroup
 
 _log = logging.getLogger("aiodlock")
@@ -67,10 +66,7 @@ class ItemSource:
         try:
             await asyncio.shield(load_task)
         finally:
-            if load_task.cancel() and (
-                cancelled := await wait_shielded(load_task, timeout=math.inf)
-            ):
-                raise cancelled
+            await cancel_and_wait_shielded(load_task)
         if load_task.result().keys() != self.locks.keys():
             self.locks = load_task.result()
             self._on_change()
