@@ -51,17 +51,12 @@ async def lose_lease(
     """
     runtime, name = _get_or_create_runtime(locks), validate_name(name)
     deadline = clock.now() + validate_seconds("wait_timeout", wait_timeout, minimum=0)
-    while not (
-        controllers := [
-            controller
-            for controller in _list_held_lease_controllers(runtime)
-            if controller.name == name
-        ]
-    ):
+    while True:
+        held = _list_held_lease_controllers(runtime)
+        if controllers := [controller for controller in held if controller.name == name]:
+            break
         if clock.now() >= deadline:
-            held_names = sorted(
-                controller.name for controller in _list_held_lease_controllers(runtime)
-            )
+            held_names = sorted(controller.name for controller in held)
             raise TimeoutError(
                 f"Timed out waiting for the client to acquire {name!r}"
                 f" (locks currently held: {held_names[:10]})"

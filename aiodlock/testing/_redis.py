@@ -98,30 +98,30 @@ class LockServer:
 
     def __enter__(self) -> Self:
         try:
-            for port in _iter_candidate_ports(self._server_args):
+            for port in self._iter_ports():
                 self._spawn(port)
                 if self._wait_ready():
-                    return self
-            raise RuntimeError(self._format_port_error())
+                    break
         except BaseException:
             self._stop()
             raise
+        return self
 
     def __exit__(self, *exc_info: object) -> None:
         self._stop()
 
     async def __aenter__(self) -> Self:
         try:
-            for port in _iter_candidate_ports(self._server_args):
+            for port in self._iter_ports():
                 # Do not call `_spawn` in a worker thread. On Linux, it sets PR_SET_PDEATHSIG, so
                 # the server would be killed as soon as that thread exited.
                 self._spawn(port)
                 if await asyncio.to_thread(self._wait_ready):
-                    return self
-            raise RuntimeError(self._format_port_error())
+                    break
         except BaseException:
             self._stop()
             raise
+        return self
 
     async def __aexit__(self, *exc_info: object) -> None:
         self.process.kill()  # Kill the server now, in case the await below is cancelled.
@@ -202,10 +202,14 @@ class LockServer:
         assert self._dir is not None
         return self._dir / "server.log"
 
-    def _format_port_error(self) -> str:
+    def _iter_ports(self) -> Iterator[int]:
+        """Yield `--port` or several free ports to try. Raise `RuntimeError` when none is left."""
         if (port := _parse_port_argument(self._server_args)) is not None:
-            return f"Port {port} is already in use"
-        return (
+            yield port
+            raise RuntimeError(f"Port {port} is already in use")
+        for _ in range(MAX_PORT_ATTEMPTS):
+            yield _find_free_port()
+        raise RuntimeError(
             "Cannot start the server: tried several ports, but all of them were in use. "
             f"Server log:\n{self._read_log_tail()}"
         )
@@ -223,16 +227,6 @@ class LockServer:
             self.kill()
         shutil.rmtree(self._dir, ignore_errors=True)
         self._dir = self._process = None
-
-
-def _iter_candidate_ports(server_args: tuple[str, ...]) -> Iterator[int]:
-    """Yield the value of `--port` if it was given. Otherwise yield several free ports to try."""
-    requested_port = _parse_port_argument(server_args)
-    if requested_port is not None:
-        yield requested_port
-        return
-    for _ in range(MAX_PORT_ATTEMPTS):
-        yield _find_free_port()
 
 
 def _parse_port_argument(server_args: tuple[str, ...]) -> int | None:

@@ -19,6 +19,7 @@ from unittest import mock
 import anyio.to_thread
 
 from aiodlock._core import clock
+from aiodlock._core.tasks import get_running_loop_or_none
 
 # Advance the clock by at least this much in each iteration of the event loop. Otherwise, code that
 # polls with `sleep(0)` would keep the clock from advancing and never reach its deadline.
@@ -71,7 +72,7 @@ class _VirtualClock:
         def now() -> float:
             # Reject event loops that do not advance the virtual clock. On such a loop, leases would
             # never expire.
-            loop = _get_running_loop()
+            loop = get_running_loop_or_none()
             if loop and not (isinstance(loop, asyncio.SelectorEventLoop) and self._in_test_thread):
                 raise RuntimeError(
                     "The virtual clock requires an asyncio.SelectorEventLoop in the test's thread, "
@@ -93,7 +94,7 @@ class _VirtualClock:
 
     def wrap_select(self, real_select: Callable[..., Any]) -> Callable[..., Any]:
         def select(selector: selectors.BaseSelector, timeout: float | None = None) -> Any:
-            loop_selector = getattr(_get_running_loop(), "_selector", None)
+            loop_selector = getattr(get_running_loop_or_none(), "_selector", None)
             if selector is not loop_selector or not self._in_test_thread:
                 return real_select(selector, timeout)
             if timeout is None or self._thread_waits:
@@ -130,10 +131,3 @@ class _VirtualClock:
     @property
     def _in_test_thread(self) -> bool:
         return threading.current_thread() is self._thread
-
-
-def _get_running_loop() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
