@@ -14,7 +14,7 @@ from . import clock
 _T = TypeVar("_T")
 
 _MAX_NAME_BYTES: Final = 512
-_NAME_RULE: Final = f"Lock name must be a non-empty str of at most {_MAX_NAME_BYTES} UTF-8 bytes"
+_NAME_RULE: Final = f"must be a non-empty str of at most {_MAX_NAME_BYTES} UTF-8 bytes"
 _MAX_PREFIX_BYTES: Final = 128
 _LABEL_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _PLACEHOLDER_PATTERN: Final = re.compile(r"\{[^\W\d]\w*(\.[^\W\d]\w*)*\}")
@@ -34,23 +34,22 @@ def describe_value(value: object, max_length: int = 200) -> str:
     return repr(value[:max_length]) if isinstance(value, str) else text[:max_length]
 
 
-def validate_name(name: object) -> str:
-    """Return `name` if it is a valid lock name."""
+def validate_name(name: object, subject: str = "Lock name") -> str:
+    """Return `name` if it is a valid lock name. An error message starts with `subject`."""
+    rule = f"{subject} {_NAME_RULE}"
     if not isinstance(name, str):
-        raise TypeError(f"{_NAME_RULE}; got {describe_value(name)}")
-    if not 0 < _count_utf8_bytes(name, _NAME_RULE) <= _MAX_NAME_BYTES:
-        raise ValueError(
-            f"{_NAME_RULE}; got {describe_value(name, 40)} with {len(name.encode())} bytes"
-        )
+        raise TypeError(f"{rule}; got {describe_value(name)}")
+    if not 0 < _count_utf8_bytes(name, rule) <= _MAX_NAME_BYTES:
+        raise ValueError(f"{rule}; got {describe_value(name, 40)} with {len(name.encode())} bytes")
     return name
 
 
-def validate_stable_name(name: object) -> str:
+def validate_stable_name(name: object, subject: str = "Lock name") -> str:
     """Validate and return a lock name, rejecting default reprs like `<Order object at 0x7f>`."""
-    name = validate_name(name)
+    name = validate_name(name, subject)
     if has_memory_address(name):
         raise ValueError(
-            f"Lock name must be the same in every process, but {name[:80]!r} contains a memory "
+            f"{subject} must be the same in every process, but {name[:80]!r} contains a memory "
             "address; use a stable identifier, such as a database ID"
         )
     return str(name) if type(name) is LiteralName else name

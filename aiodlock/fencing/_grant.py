@@ -6,9 +6,8 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from aiodlock import LockError
-from aiodlock._core.validation import describe_value, has_memory_address
+from aiodlock._core.validation import describe_value, validate_stable_name
 
-_MAX_NAME_BYTES: Final = 512
 _MAX_FENCING_TOKEN: Final = 2**63 - 1  # The largest value of a SQL BIGINT.
 
 
@@ -79,20 +78,9 @@ def to_grant(lease: HasFencingToken) -> Grant:
         ) from None
 
 
-def validate_name(name: str, parameter: str = "name") -> str:
-    if not isinstance(name, str):
-        raise TypeError(f"{parameter!r} must be a str; got {describe_value(name)}")
-    if not 0 < len(name.encode("utf-8", "surrogatepass")) <= _MAX_NAME_BYTES:
-        raise ValueError(
-            f"{parameter!r} must be a non-empty str of at most {_MAX_NAME_BYTES} UTF-8 bytes; "
-            f"got {describe_value(name)}"
-        )
-    if has_memory_address(name):
-        raise ValueError(
-            f"{parameter!r} must be the same in every process, but {name[:80]!r} contains a "
-            "memory address. Use a stable identifier, such as a database ID."
-        )
-    return name
+def validate_name(name: str) -> str:
+    """Return `name` if it is a valid name for a fence."""
+    return validate_stable_name(name, "'name'")
 
 
 def _validate_fencing_token(token: int) -> None:

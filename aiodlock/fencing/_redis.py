@@ -19,11 +19,10 @@ from .._backends.redis.compat import (
 )
 from .._backends.redis.connection.protocol import wrap_as_redis_error
 from .._backends.redis.connection.sentinel import uses_sentinel
-from .._core.validation import describe_value, validate_ttl
+from .._core.validation import describe_value, validate_prefix, validate_ttl
 from ._grant import Grant, HasFencingToken, StaleFenceError, to_grant, validate_name
 from ._sentinel import execute_on_primary
 
-_MAX_PREFIX_BYTES: Final = 128
 # Lua's unpack() fails at about 8000 arguments, so this limit leaves a wide safety margin.
 _MAX_COMMAND_ARGS: Final = 1000
 _ESCAPES: Final = str.maketrans({"{": "%7B", "}": "%7D", "%": "%25"})
@@ -62,15 +61,8 @@ class RedisFence:
         if uses_sentinel(redis):
             check_redis_py_internals(FENCE_INTERNALS)
             check_client_internals(redis)
-        if not isinstance(prefix, str):
-            raise TypeError(f"'prefix' must be a str; got {describe_value(prefix)}")
-        if len(prefix.encode()) > _MAX_PREFIX_BYTES or set("{}") & set(prefix):
-            raise ValueError(
-                f"'prefix' must be at most {_MAX_PREFIX_BYTES} UTF-8 bytes and must not contain "
-                f"braces; got {describe_value(prefix)}"
-            )
         self._redis = redis
-        self._prefix = prefix
+        self._prefix = validate_prefix(prefix)
 
     def key(self, name: str) -> str:
         """Return the key of the fence for the lock `name`. Does not contact the server.
