@@ -78,6 +78,12 @@ def to_grant(lease: HasFencingToken) -> Grant:
         ) from None
 
 
+def make_stale_fence_error(grant: Grant, stored: int | str | bytes | None) -> StaleFenceError:
+    """Return the error for a fence that rejected `grant` because it contains `stored`."""
+    token = None if stored is None else int(stored)
+    return StaleFenceError(name=grant.name, fencing_token=grant.fencing_token, stored_token=token)
+
+
 def validate_name(name: str) -> str:
     """Return `name` if it is a valid name for a fence."""
     return validate_stable_name(name, "'name'")

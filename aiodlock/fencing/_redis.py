@@ -10,6 +10,7 @@ from typing import Any, Final, cast
 
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.client import Pipeline
+from redis.exceptions import ConnectionError as RedisConnectionError
 
 from .._backends.redis.compat import (
     FENCE_INTERNALS,
@@ -17,10 +18,16 @@ from .._backends.redis.compat import (
     check_redis_py_internals,
     check_resp3_support,
 )
-from .._backends.redis.connection.protocol import wrap_as_redis_error
+from .._backends.redis.connection.protocol import CLIENT_ERRORS, describe_error
 from .._backends.redis.connection.sentinel import uses_sentinel
 from .._core.validation import describe_value, validate_prefix, validate_ttl
-from ._grant import Grant, HasFencingToken, StaleFenceError, to_grant, validate_name
+from ._grant import (
+    Grant,
+    HasFencingToken,
+    make_stale_fence_error,
+    to_grant,
+    validate_name,
+)
 from ._sentinel import execute_on_primary
 
 # Lua's unpack() fails at about 8000 arguments, so this limit leaves a wide safety margin.
@@ -102,7 +109,7 @@ class RedisFence:
             _CLAIM_SCRIPT, self.key(grant.name), grant.fencing_token, _generate_request_id()
         )
         if stored is not None:
-            raise _make_stale_fence_error(grant, stored)
+            raise make_stale_fence_error(grant, stored)
 
     async def write(self, lease: HasFencingToken, *commands: Sequence[CommandArg]) -> list[Any]:
         """Run `commands` only if the fence still contains the lease's fencing token.
@@ -181,7 +188,7 @@ class RedisFence:
             raise reply
         succeeded, payload = reply
         if not succeeded:
-            raise _make_stale_fence_error(to_grant(lease), payload)
+            raise make_stale_fence_error(to_grant(lease), payload)
         return list(payload)
 
     async def claim_once(self, name: str, *, ttl: float | timedelta | None = None) -> bool:
@@ -214,10 +221,14 @@ class RedisFence:
     async def _run_script(self, script: str, key: str, *arguments: CommandArg) -> Any:
         # The scripts are short, so send their text with EVAL. EVALSHA would need a fallback for a
         # server that has not cached the script.
-        with wrap_as_redis_error():
+        try:
             if uses_sentinel(self._redis):
                 return await execute_on_primary(self._redis, "EVAL", script, 1, key, *arguments)
             return await self._redis.eval(script, 1, key, *cast(Any, arguments))
+        except CLIENT_ERRORS:
+            raise
+        except Exception as error:  # From the user's code, such as a credential provider.
+            raise RedisConnectionError(describe_error(error)) from error
 
 
 def _read_script_file(name: str) -> str:
@@ -233,31 +244,19 @@ def _generate_request_id() -> str:
     return secrets.token_hex(8)
 
 
-def _make_stale_fence_error(grant: Grant, stored: str | bytes | None) -> StaleFenceError:
-    return StaleFenceError(
-        name=grant.name,
-        fencing_token=grant.fencing_token,
-        stored_token=None if stored is None else int(stored),
-    )
-
-
 def _build_write_args(grant: Grant, commands: Sequence[Sequence[CommandArg]]) -> list[CommandArg]:
     """Build the arguments for `write.lua`."""
-    arguments = (
-        argument for command in commands for argument in (len(_validate_command(command)), *command)
-    )
-    return [grant.fencing_token, *arguments]
-
-
-def _validate_command(command: Sequence[CommandArg]) -> Sequence[CommandArg]:
-    if not isinstance(command, list | tuple):
-        raise TypeError(f"Each command must be a list or tuple; got {describe_value(command)}")
-    if not 0 < len(command) <= _MAX_COMMAND_ARGS:
-        raise ValueError(
-            f"Each command must have between 1 and {_MAX_COMMAND_ARGS} elements (the Redis command "
-            f"name and its arguments); got {len(command)}"
-        )
-    return command
+    arguments: list[CommandArg] = [grant.fencing_token]
+    for command in commands:
+        if not isinstance(command, list | tuple):
+            raise TypeError(f"Each command must be a list or tuple; got {describe_value(command)}")
+        if not 0 < len(command) <= _MAX_COMMAND_ARGS:
+            raise ValueError(
+                f"Each command must have between 1 and {_MAX_COMMAND_ARGS} elements (the Redis "
+                f"command name and its arguments); got {len(command)}"
+            )
+        arguments += (len(command), *command)
+    return arguments
 
 
 def _to_ttl_ms(ttl: float | timedelta | None) -> int:

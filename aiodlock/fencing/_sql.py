@@ -10,7 +10,13 @@ from aiodlock._backends.postgres import build_other_roles_sql
 from aiodlock._backends.sql_adapters import Row, SqlAdapter, create_sql_adapter
 from aiodlock._core.validation import describe_value
 
-from ._grant import Grant, HasFencingToken, StaleFenceError, to_grant, validate_name
+from ._grant import (
+    Grant,
+    HasFencingToken,
+    make_stale_fence_error,
+    to_grant,
+    validate_name,
+)
 
 _log = logging.getLogger("aiodlock")
 
@@ -204,11 +210,7 @@ class SqlFence:
         adapter = await self._create_transaction_adapter(connection, grant.name)
         if await self._execute(adapter, statement, grant.name, grant.fencing_token) is None:
             stored = await self._execute(adapter, _SELECT_TOKEN_SQL, grant.name)
-            raise StaleFenceError(
-                name=grant.name,
-                fencing_token=grant.fencing_token,
-                stored_token=None if stored is None else int(stored[0]),
-            )
+            raise make_stale_fence_error(grant, stored[0] if stored else None)
 
     async def _create_transaction_adapter(self, connection: object, name: str) -> SqlAdapter:
         if "\0" in name:  # PostgreSQL's TEXT type cannot store NUL.

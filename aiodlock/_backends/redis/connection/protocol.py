@@ -9,8 +9,7 @@ import hashlib
 import itertools
 import logging
 import re
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from importlib import resources
 from typing import Any, Final, Self
 
@@ -254,17 +253,6 @@ def is_error_reply(error: Exception) -> bool:
         isinstance(error, RedisConnectionError) and type(error) is not RedisConnectionError
     )
     return is_connection_subclass or isinstance(error, ResponseError)
-
-
-@contextmanager
-def wrap_as_redis_error() -> Iterator[None]:
-    """Re-raise errors from user code, such as a credential provider, as `ConnectionError`."""
-    try:
-        yield
-    except CLIENT_ERRORS:
-        raise
-    except Exception as error:
-        raise RedisConnectionError(describe_error(error)) from error
 
 
 _LUA_DIR: Final = resources.files("aiodlock._backends.redis") / "lua"
