@@ -114,19 +114,21 @@ class OtelObserver(Observer):
         )
 
     def acquired(self, event: LockEvent) -> None:
-        wait_span = self._wait_spans.pop(event.acquisition, None)
+        wait_span = self._wait_spans.pop(event.acquisition, trace.INVALID_SPAN)
         self._hold_spans[event.acquisition] = self._tracer.start_span(
             "aiodlock.lock.hold",
             attributes=_build_span_attributes(event),
-            links=[] if wait_span is None else [trace.Link(wait_span.get_span_context())],
+            links=[]
+            if wait_span is trace.INVALID_SPAN
+            else [trace.Link(wait_span.get_span_context())],
         )
         _end_span(wait_span, "acquired")
         self._record_wait_metrics(event, "acquired")
 
     def not_acquired(self, event: NotAcquiredEvent) -> None:
-        wait_span = self._wait_spans.pop(event.acquisition, None)
+        wait_span = self._wait_spans.pop(event.acquisition, trace.INVALID_SPAN)
         # Mark the span as failed only for real errors. It is normal for a lock to be busy.
-        if wait_span is not None and event.outcome in ("unreachable", "error"):
+        if event.outcome in ("unreachable", "error"):
             wait_span.set_attribute(_ERROR_ATTRIBUTE, type(event.error).__qualname__)
             wait_span.set_status(StatusCode.ERROR, str(event.error))
         _end_span(wait_span, event.outcome)
@@ -138,37 +140,33 @@ class OtelObserver(Observer):
         )
 
     def at_risk(self, event: LockEvent) -> None:
-        hold_span = self._hold_spans.get(event.acquisition)
-        if hold_span is not None:
-            hold_span.add_event("at risk", {"aiodlock.lock.remaining": event.remaining})
+        hold_span = self._hold_spans.get(event.acquisition, trace.INVALID_SPAN)
+        hold_span.add_event("at risk", {"aiodlock.lock.remaining": event.remaining})
         self._extensions.add(1, self._build_metric_attributes(event, _OUTCOME_ATTRIBUTE, "at_risk"))
 
     def job_failed(self, event: JobFailedEvent) -> None:
         error_type = type(event.error).__qualname__
-        hold_span = self._hold_spans.get(event.acquisition)
-        if hold_span is not None:
-            hold_span.record_exception(event.error)
-            hold_span.set_attribute(_ERROR_ATTRIBUTE, error_type)
-            hold_span.set_status(StatusCode.ERROR, str(event.error))
+        hold_span = self._hold_spans.get(event.acquisition, trace.INVALID_SPAN)
+        hold_span.record_exception(event.error)
+        hold_span.set_attribute(_ERROR_ATTRIBUTE, error_type)
+        hold_span.set_status(StatusCode.ERROR, str(event.error))
         self._failures.add(1, self._build_metric_attributes(event, _ERROR_ATTRIBUTE, error_type))
 
     def lost(self, event: LostEvent) -> None:
         reason = event.reason.value
-        hold_span = self._hold_spans.pop(event.acquisition, None)
-        if hold_span is not None:
-            hold_span.set_attribute(_REASON_ATTRIBUTE, reason)
-            hold_span.set_status(StatusCode.ERROR, f"lost: {LOST_REASON_MESSAGES[event.reason]}")
-        _end_span(hold_span, "lost")
-        self._hold_duration.record(
-            event.held_for, self._build_metric_attributes(event, _OUTCOME_ATTRIBUTE, "lost")
-        )
+        hold_span = self._hold_spans.get(event.acquisition, trace.INVALID_SPAN)
+        hold_span.set_attribute(_REASON_ATTRIBUTE, reason)
+        hold_span.set_status(StatusCode.ERROR, f"lost: {LOST_REASON_MESSAGES[event.reason]}")
+        self._end_hold(event, "lost")
         self._losses.add(1, self._build_metric_attributes(event, _REASON_ATTRIBUTE, reason))
 
     def released(self, event: LockEvent) -> None:
-        _end_span(self._hold_spans.pop(event.acquisition, None), "released")
-        self._hold_duration.record(
-            event.held_for, self._build_metric_attributes(event, _OUTCOME_ATTRIBUTE, "released")
-        )
+        self._end_hold(event, "released")
+
+    def _end_hold(self, event: LockEvent, outcome: str) -> None:
+        _end_span(self._hold_spans.pop(event.acquisition, trace.INVALID_SPAN), outcome)
+        attributes = self._build_metric_attributes(event, _OUTCOME_ATTRIBUTE, outcome)
+        self._hold_duration.record(event.held_for, attributes)
 
     def _record_wait_metrics(self, event: LockEvent, outcome: str) -> None:
         attributes = self._build_metric_attributes(event, _OUTCOME_ATTRIBUTE, outcome)
@@ -189,10 +187,9 @@ def _create_duration_histogram(meter: Meter, name: str, description: str) -> His
     )
 
 
-def _end_span(span: Span | None, outcome: str) -> None:
-    if span is not None:
-        span.set_attribute(_OUTCOME_ATTRIBUTE, outcome)
-        span.end()
+def _end_span(span: Span, outcome: str) -> None:
+    span.set_attribute(_OUTCOME_ATTRIBUTE, outcome)
+    span.end()
 
 
 def _build_span_attributes(event: LockEvent) -> dict[str, Any]:
