@@ -97,16 +97,9 @@ def _find_param_types(function: Callable[..., Any], name: str) -> Iterator[Any]:
     for parameter in get_signature(function).parameters.values():
         hint = _resolve_annotation(parameter.annotation, function)
         base, *metadata = get_args(hint) if get_origin(hint) is Annotated else (hint,)
-        field_infos = [
-            annotation
-            for annotation in (*metadata, parameter.default)
-            if isinstance(annotation, FieldInfo)
-        ]
-        depends = [
-            annotation
-            for annotation in (*metadata, parameter.default)
-            if isinstance(annotation, params.Depends)
-        ]
+        markers = (*metadata, parameter.default)
+        field_infos = [marker for marker in markers if isinstance(marker, FieldInfo)]
+        depends = [marker for marker in markers if isinstance(marker, params.Depends)]
         if depends:
             dependencies.append(depends[-1].dependency or base)
         elif name == next((info.alias for info in field_infos if info.alias), parameter.name):
