@@ -21,13 +21,7 @@ from .._backends.redis.compat import (
 from .._backends.redis.connection.protocol import CLIENT_ERRORS, describe_error
 from .._backends.redis.connection.sentinel import uses_sentinel
 from .._core.validation import describe_value, validate_prefix, validate_ttl
-from ._grant import (
-    Grant,
-    HasFencingToken,
-    make_stale_fence_error,
-    to_grant,
-    validate_name,
-)
+from ._grant import Grant, HasFencingToken, make_stale_fence_error, to_grant, validate_name
 from ._sentinel import execute_on_primary
 
 # Lua's unpack() fails at about 8000 arguments, so this limit leaves a wide safety margin.
@@ -93,7 +87,7 @@ class RedisFence:
         again with the same lease raises `StaleFenceError`.
 
         Args:
-            lease: A `Lease`, a `Term` or a `Grant`.
+            lease: A `Lease` or a `Grant`.
 
         Raises:
             StaleFenceError: The stored token is greater than or equal to the lease's token.
