@@ -15,7 +15,7 @@ import functools
 import logging
 import math
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -27,7 +27,6 @@ from ..._core.backend import (
     Granted,
     LeaseRef,
     NotOwned,
-    OnceResult,
     Refused,
     ReleaseResult,
 )
@@ -338,23 +337,8 @@ class GraceBackend(RedisBackend):
             name, token, is_shared=is_shared, timeout=deadline - clock.now()
         )
 
-    async def hand_over(
-        self, lease: LeaseRef[AcquisitionState], ticket: str, *, ttl_ms: int, timeout: float
-    ) -> NotOwned | None:
-        request = functools.partial(super().hand_over, lease, ticket, ttl_ms=ttl_ms)
-        return await self._end_lease_restoring_if_needed(lease, request, timeout)
-
-    async def store_result(
-        self, lease: LeaseRef[AcquisitionState], result: OnceResult, *, timeout: float
-    ) -> NotOwned | None:
-        request = functools.partial(super().store_result, lease, result)
-        return await self._end_lease_restoring_if_needed(lease, request, timeout)
-
-    async def _end_lease_restoring_if_needed(
-        self,
-        lease: LeaseRef[AcquisitionState],
-        request: Callable[..., Awaitable[NotOwned | None]],
-        timeout: float,
+    async def _execute_lease_ending_call(
+        self, lease: LeaseRef[AcquisitionState], call: ScriptCall, timeout: float
     ) -> NotOwned | None:
         """Send a request that ends the lease, such as a hand-over.
 
@@ -362,12 +346,14 @@ class GraceBackend(RedisBackend):
         """
         deadline, ticket_acquisition = clock.now() + timeout, lease.acquisition.handed_over
         state = lease.acquisition.get_backend_state()
-        not_owned = await request(timeout=timeout)
+        not_owned = await super()._execute_lease_ending_call(lease, call, timeout)
         if not_owned is not None and await self._restore(
             lease, deadline, is_wanted=lambda: state.lease is not None
         ):
             lease.acquisition.handed_over = ticket_acquisition
-            not_owned = await request(timeout=deadline - clock.now())
+            not_owned = await super()._execute_lease_ending_call(
+                lease, call, deadline - clock.now()
+            )
         state.lease = None
         return not_owned
 
