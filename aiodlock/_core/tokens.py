@@ -78,10 +78,6 @@ class LockValue(NamedTuple):
     fencing_token: int
     holder: str
 
-    @property
-    def client_id(self) -> str:
-        return self.holder.partition(":")[2]
-
 
 def parse_lock_value(text: str) -> LockValue | None:
     """Parse a stored value. Return None if it was not written by aiodlock."""
