@@ -127,9 +127,6 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
     def is_connecting(self) -> bool:
         return self._gateway.is_connecting
 
-    def subscribe(self, token: str, name: str) -> None:
-        """Do nothing, because `acquire()` has already started the etcd watch."""
-
     def remove_waiter(self, token: str) -> None:
         super().remove_waiter(token)
         if (name := self._names_by_token.pop(token, None)) is not None:

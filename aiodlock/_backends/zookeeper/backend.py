@@ -215,9 +215,6 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             config = None
         return Diagnosis.from_results(await diagnose(session, config))
 
-    def subscribe(self, token: str, name: str) -> None:
-        """Do nothing, because `acquire()` already sets a ZooKeeper watch for the waiter."""
-
     async def aclose(self) -> None:
         self._is_closed = True
         if self._cleanup_timer is not None:
