@@ -82,6 +82,11 @@ class AcquisitionState:
         self.packed_args = packed_args
         self.pending_connection_ids: list[int] = []
 
+    def needs_tombstone(self, connection_id: int) -> bool:
+        """Return whether a release on this connection could overtake an acquire request."""
+        pending_ids = self.pending_connection_ids
+        return bool(pending_ids) and any(pending_id != connection_id for pending_id in pending_ids)
+
 
 def noop(*_: object) -> None:
     """Ignore all arguments. Used as a default callback."""
@@ -229,15 +234,8 @@ class ReleaseCall(ScriptCall):
         self._context = context
 
     def encode_args(self, connection_id: int) -> tuple[int, bytes]:
-        pending_ids = self._state.pending_connection_ids
-        leaves_tombstone = bool(pending_ids) and any(
-            pending_id != connection_id for pending_id in pending_ids
-        )
-        packed = (
-            self._state.packed_args
-            + _PACKED_FLAGS[leaves_tombstone]
-            + self._context.packed_identity
-        )
+        tombstone_flag = _PACKED_FLAGS[self._state.needs_tombstone(connection_id)]
+        packed = self._state.packed_args + tombstone_flag + self._context.packed_identity
         return _BASE_ARG_COUNT + self.acquisition.is_shared, packed
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
@@ -308,10 +306,8 @@ class ReleaseWithCooldownCall(ReleaseCall):
         self._leaves_tombstone = True
 
     def encode_args(self, connection_id: int) -> tuple[int, bytes]:
-        pending_ids, keys = self._state.pending_connection_ids, [self.key]
-        if self._leaves_tombstone and any(
-            pending_id != connection_id for pending_id in pending_ids
-        ):
+        keys = [self.key]
+        if self._leaves_tombstone and self._state.needs_tombstone(connection_id):
             keys.append(self._state.keys.alive)
         remaining_ms = max(1, clock.to_milliseconds(self._cooldown_until - clock.now()))
         token = self.acquisition.token
