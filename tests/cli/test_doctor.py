@@ -204,7 +204,7 @@ CASES: dict[str, tuple[FactsMutator, FactsMutator]] = {
         with_fields(denied=["+eval"]),
     ),
     "writes-rejected": (with_fields(write_error="OOM"), with_fields(write_error=None)),
-    "command-errors": (with_fields(failed={"GET": "ERR"}), with_fields(write_error="READONLY")),
+    "command-errors": (with_fields(failed={"ERR": ["GET"]}), with_fields(write_error="READONLY")),
     "broadcast-notifications": (
         with_fields(sharded_pubsub_error="cannot run SPUBLISH"),
         with_fields(message_error="not heard"),

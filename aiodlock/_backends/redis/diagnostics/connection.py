@@ -37,7 +37,7 @@ class ProbeConnection:
 
     Raises:
         RedisError, OSError: The connection failed.
-        ProbeTimeoutError: The deadline for this server has passed.
+        TimeoutError: The deadline for this server has passed.
     """
 
     def __init__(self, url: RedisUrl, config: DiagnosticsConfig, facts: ServerFacts) -> None:
@@ -55,9 +55,9 @@ class ProbeConnection:
         self._deadline = time.monotonic() + self.time_limit
 
     def check_deadline(self) -> None:
-        """Raise `ProbeTimeoutError` if the deadline has passed."""
+        """Raise `TimeoutError` if the deadline has passed."""
         if time.monotonic() > self._deadline:
-            raise ProbeTimeoutError
+            raise TimeoutError
 
     def _create_client(self, **options: Any) -> Redis:
         """Create a client in which `options` and `reply_timeout` override the URL's settings."""
@@ -135,10 +135,6 @@ class ProbeConnection:
         for redis in (self.redis, self.subscriber):
             with contextlib.suppress(RedisError, OSError):
                 await redis.aclose()
-
-
-class ProbeTimeoutError(Exception):
-    """The server responded too slowly for all checks to finish."""
 
 
 async def _connect(redis: Redis) -> None:

@@ -83,7 +83,10 @@ async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
     if is_local and not {"+set", "+del", f"~{probe.config.prefix}*"} & rules:
         await _probe_write(probe, key)
     if is_local and not facts.write_error:
-        _record_failed_commands(probe, commands, replies)
+        # A command can also fail for other reasons, such as a proxy that does not support it.
+        for command, reply in zip(commands, replies, strict=True):
+            if isinstance(reply, Exception) and not _is_denied(reply):
+                facts.failed.setdefault(format_server_error(reply), []).append(command[0])
     script_rules = {f"+{name}" for name in ("evalsha", "eval", "time", "get", "exists", "zcard")}
     if is_local and not {*script_rules, f"~{probe.config.prefix}*"} & rules:
         return commands[_REQUIRED_COMMANDS.index(("EVALSHA", _INSPECT_SHA, *_INSPECT_ARGS))]
@@ -127,21 +130,6 @@ def _find_denied_rules(
         # those commands is tested separately.
         elif not name.startswith("eval") or name in str(reply).lower():
             yield f"+{name}|{command[1].lower()}" if name == "cluster" else f"+{name}"
-
-
-def _record_failed_commands(
-    probe: ProbeConnection, commands: list[tuple[str, ...]], replies: list[Any]
-) -> None:
-    """Record the commands that fail for a reason other than missing permissions.
-
-    For example, a command can fail because a proxy does not support it.
-    """
-    failed: dict[str, list[str]] = {}
-    for command, reply in zip(commands, replies, strict=True):
-        if isinstance(reply, Exception) and not _is_denied(reply):
-            failed.setdefault(format_server_error(reply), []).append(command[0])
-    for message, command_names in failed.items():
-        probe.facts.failed[", ".join(command_names)] = message
 
 
 async def _probe_write(probe: ProbeConnection, key: str) -> None:
