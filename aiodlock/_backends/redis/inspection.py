@@ -128,9 +128,8 @@ def _merge_holder_records(
     # The nodes can disagree about the fencing token. If a node loses a lease and the client
     # restores it, that node has the wrong token until the client corrects it. Use the most common
     # token.
-    fencing_token, node_count = Counter(record.fencing_token for record in records).most_common(1)[
-        0
-    ]
+    token_counts = Counter(record.fencing_token for record in records)
+    fencing_token, node_count = token_counts.most_common(1)[0]
     deciding_record = sorted(records, key=_ttl_sort_key, reverse=True)[majority - 1]
     is_reader = any(record.access == "read" for record in records)
     return next(record for record in records if record.fencing_token == fencing_token)._replace(

@@ -287,7 +287,5 @@ def _is_valid_option(name: str, value: str, scheme: str, topology: Topology) -> 
 
 
 def _create_client(options: Mapping[str, Any], endpoint: Endpoint | None = None) -> Redis:
-    address: dict[str, Any] = (
-        {} if endpoint is None else {"host": endpoint.host, "port": endpoint.port}
-    )
+    address = {} if endpoint is None else endpoint._asdict()
     return Redis.from_pool(ConnectionPool(**options, **address))
