@@ -22,7 +22,7 @@ from aiodlock import (
 from aiodlock._backends import get_server_address, is_redis_url
 from aiodlock._backends.urls import normalize_url
 from aiodlock._core.backend import Backend
-from aiodlock.cli.errors import CommandError, ExitCode
+from aiodlock.cli.errors import CommandError, ExitCode, UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -142,22 +142,18 @@ def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379
     if not urls:
         # There is deliberately no default URL. If the default were localhost, a machine on which
         # AIODLOCK_URL is not set would silently use a different lock server than the others.
-        raise CommandError(
-            f"no server URL: pass --url {example} or set AIODLOCK_URL",
-            ExitCode.USAGE,
-        )
+        raise UsageError(f"no server URL: pass --url {example} or set AIODLOCK_URL")
     try:
         urls = [normalize_url(url) for url in urls]
         for index, url in enumerate(urls):
             _validate_url(url, may_be_password=index > 0 and not args.url)
     except (RuntimeError, ValueError) as error:
         source = "--url" if args.url else _URL_ENV_VAR
-        raise CommandError(f"{source}: {error}", ExitCode.USAGE) from None
+        raise UsageError(f"{source}: {error}") from None
     if len(urls) > 1 and not all(map(is_redis_url, urls)):
-        raise CommandError(
+        raise UsageError(
             "multiple URLs are supported only for a quorum (Redlock) of Redis or Valkey servers;"
-            " for other backends, pass a single URL",
-            ExitCode.USAGE,
+            " for other backends, pass a single URL"
         )
     return urls
 
@@ -172,12 +168,11 @@ def create_client_from_args(
     """
     urls = get_urls(args)
     if len(urls) == 2:
-        raise CommandError(
-            "cannot use 2 URLs: pass 1 URL for a single server, or 3 or more for a quorum",
-            ExitCode.USAGE,
+        raise UsageError(
+            "cannot use 2 URLs: pass 1 URL for a single server, or 3 or more for a quorum"
         )
     if len(urls) > 1 and failover_grace is not None:
-        raise CommandError("--failover-grace is not supported with Redlock", ExitCode.USAGE)
+        raise UsageError("--failover-grace is not supported with Redlock")
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         try:
@@ -188,7 +183,7 @@ def create_client_from_args(
             else:
                 client = LockClient.redlock(urls, prefix=args.prefix)
         except (TypeError, ValueError) as error:
-            raise CommandError(str(error), ExitCode.USAGE) from None
+            raise UsageError(str(error)) from None
     for warning in caught:
         log.warning("%s", warning.message)
     return client
@@ -210,10 +205,9 @@ def check_not_held_by_parent_run(name: str, holders: Iterable[str | None]) -> No
         CommandError: A parent `aiodlock run` process holds the lock, so waiting would deadlock.
     """
     if not set(os.environ.get(HOLDERS_ENV_VAR, "").split()).isdisjoint(holders):
-        raise CommandError(
+        raise UsageError(
             f"lock {name!r} is already held by an enclosing `aiodlock run`, so waiting for it"
-            " would deadlock; remove one of the nested `aiodlock run` commands",
-            ExitCode.USAGE,
+            " would deadlock; remove one of the nested `aiodlock run` commands"
         )
 
 

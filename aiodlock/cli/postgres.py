@@ -12,7 +12,7 @@ from aiodlock import PermissionDeniedError
 from aiodlock._backends import get_server_address
 from aiodlock._backends.postgres import LOCK_TABLES, build_other_roles_sql, build_setup_sql
 from aiodlock._core.errors import TransientError
-from aiodlock.cli.errors import CommandError, ExitCode
+from aiodlock.cli.errors import CommandError, ExitCode, UsageError
 from aiodlock.cli.options import get_urls
 
 _T = TypeVar("_T")
@@ -52,7 +52,7 @@ def _run(args: argparse.Namespace) -> int:
         return 0
     url = get_urls(args, example="postgresql://user@host/database")[0]
     if not url.startswith("postgres"):
-        raise CommandError("this command requires a postgresql:// URL", ExitCode.USAGE)
+        raise UsageError("this command requires a postgresql:// URL")
     other_roles = _run_with_connection(url, _set_up)
     if not args.quiet:
         print(f"aiodlock: {get_server_address(url)} is ready for locks", file=sys.stderr)

@@ -23,7 +23,7 @@ from aiodlock.cli.admin.formatting import (
     summarize_report,
 )
 from aiodlock.cli.admin.queries import AdminClient, open_admin_client
-from aiodlock.cli.errors import CommandError, ExitCode
+from aiodlock.cli.errors import UsageError
 from aiodlock.cli.options import add_common_options, configure_logging
 from aiodlock.cli.terminal import format_name_for_display
 
@@ -124,10 +124,9 @@ def _format_question(lease_count: int, *, has_result: bool) -> str:
 def _confirm(report: LockReport, args: argparse.Namespace, question: str) -> bool:
     """Show the lock and return whether the user confirmed, at the prompt or with `--yes`."""
     if not args.yes and not sys.stdin.isatty():
-        raise CommandError(
+        raise UsageError(
             "cannot ask for confirmation because stdin is not a terminal; pass --yes to break the "
-            "lock without confirmation",
-            ExitCode.USAGE,
+            "lock without confirmation"
         )
     if not args.quiet or not args.yes:
         print("\n".join(format_report(report, max_waiters=_MAX_ENTRIES_SHOWN)), file=sys.stderr)

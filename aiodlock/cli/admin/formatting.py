@@ -14,7 +14,7 @@ from aiodlock._core.records import GraceStatus, HolderRecord, LockSnapshot
 from aiodlock._core.tokens import Access, is_ticket
 from aiodlock._core.validation import validate_name
 from aiodlock._recipes.partition.group import compute_quota, is_member, list_members_by_age
-from aiodlock.cli.errors import CommandError, ExitCode
+from aiodlock.cli.errors import CommandError, ExitCode, UsageError
 from aiodlock.cli.terminal import TableCell, escape_control_chars, format_duration, format_table
 
 LOCK_TABLE_HEADER: Final = ("name", "state", "holder", "ttl", "waiters", "wait", "fencing token")
@@ -148,7 +148,7 @@ def require_valid_name(name: str) -> None:
     try:
         validate_name(name)
     except ValueError as error:
-        raise CommandError(str(error), ExitCode.USAGE) from None
+        raise UsageError(str(error)) from None
 
 
 def check_key_is_lock(report: LockReport) -> None:

@@ -8,7 +8,7 @@ import sys
 from contextlib import ExitStack
 
 from aiodlock._backends import is_redis_url
-from aiodlock.cli.errors import CommandError, ExitCode
+from aiodlock.cli.errors import CommandError, ExitCode, UsageError
 from aiodlock.cli.options import get_urls, parse_duration
 
 
@@ -63,7 +63,5 @@ def _run(args: argparse.Namespace) -> int:
         except RuntimeError as error:
             raise CommandError(str(error), ExitCode.UNREACHABLE) from None
         if not (is_redis_url(url) or url.startswith("postgres")):
-            raise CommandError(
-                "the demo supports only Redis, Valkey and PostgreSQL", ExitCode.USAGE
-            )
+            raise UsageError("the demo supports only Redis, Valkey and PostgreSQL")
         return 0 if run_demo(url, args.seconds) else 1

@@ -18,7 +18,7 @@ from aiodlock._core.errors import TransientError
 from aiodlock._core.records import Diagnosis, DiagnosticResult
 from aiodlock._core.validation import validate_prefix
 from aiodlock.cli import options
-from aiodlock.cli.errors import CommandError, ExitCode
+from aiodlock.cli.errors import ExitCode, UsageError
 from aiodlock.cli.terminal import supports_color
 
 # These modules are imported inside the functions that use them, so that other commands do not spend
@@ -72,7 +72,7 @@ def _run(args: argparse.Namespace) -> int:
     try:
         config = DiagnosticsConfig(args.ttl, validate_prefix(args.prefix))
     except ValueError as error:
-        raise CommandError(str(error), ExitCode.USAGE) from None
+        raise UsageError(str(error)) from None
     findings, code = asyncio.run(run_diagnostics(urls, config))
     if args.json:
         print(format_json(findings, config, code))
@@ -98,7 +98,7 @@ async def run_diagnostics(
             request_timeout=config.request_timeout,
         )
     except ValueError as error:
-        raise CommandError(str(error), ExitCode.USAGE) from None
+        raise UsageError(str(error)) from None
     async with locks:
         diagnosis = await _diagnose(locks, config)
     findings = build_findings(diagnosis.observations, get_server_address(urls[0]))

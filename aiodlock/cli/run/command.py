@@ -6,11 +6,11 @@ import argparse
 import asyncio
 import functools
 import signal
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final
 
 from aiodlock import LockClient, LockError, LockTimeoutError
 from aiodlock._core.validation import LiteralName
-from aiodlock.cli.errors import CommandError, ExitCode
+from aiodlock.cli.errors import ExitCode, UsageError
 from aiodlock.cli.options import (
     HelpFormatter,
     add_common_options,
@@ -227,7 +227,7 @@ def _add_lock_type_options(parser: argparse.ArgumentParser) -> None:
 
 def _run(args: argparse.Namespace) -> int:
     if not _IS_SUPPORTED:
-        _raise_usage_error("`aiodlock run` requires Linux or macOS")
+        raise UsageError("`aiodlock run` requires Linux or macOS")
     configure_logging(args)
     command = _parse_command(args)
     client = create_client_from_args(args, failover_grace=args.failover_grace)
@@ -239,7 +239,7 @@ def _run(args: argparse.Namespace) -> int:
         else:
             _build_lock(client, args)
     except (TypeError, ValueError) as error:
-        _raise_usage_error(str(error))
+        raise UsageError(str(error)) from None
     from aiodlock.cli.run.signals import interrupt_process_group
 
     code = asyncio.run(_run_async(command, client, args))
@@ -271,12 +271,12 @@ def _parse_command(args: argparse.Namespace) -> list[str]:
         command = command[1:]
     # An empty command usually comes from an unset shell variable.
     if not command or not command[0]:
-        _raise_usage_error(
+        raise UsageError(
             "missing COMMAND. Put the command after `--`, as in "
             "`aiodlock run nightly -- ./report.sh`."
         )
     if command == args.command and command[0].startswith("-"):
-        _raise_usage_error(f"option {command[0]} must come before NAME")
+        raise UsageError(f"option {command[0]} must come before NAME")
     return command
 
 
@@ -338,7 +338,3 @@ def _parse_exit_code(text: str) -> int:
     if not 0 <= code <= 255:
         raise argparse.ArgumentTypeError("must be from 0 to 255")
     return code
-
-
-def _raise_usage_error(message: str) -> NoReturn:
-    raise CommandError(message, ExitCode.USAGE)
