@@ -6,6 +6,7 @@ code. To add a subcommand, list its module in `_COMMANDS`.
 """
 
 import argparse
+import asyncio
 import contextlib
 import os
 import re
@@ -20,6 +21,7 @@ from aiodlock.cli.admin import break_, ls, show, wait
 from aiodlock.cli.demo import command as demo
 from aiodlock.cli.doctor import command as doctor
 from aiodlock.cli.errors import CommandError, ExitCode
+from aiodlock.cli.options import configure_logging
 from aiodlock.cli.run import command as run
 
 __all__ = ["main"]
@@ -40,8 +42,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     args, unknown = parser.parse_known_args(argv)
     if unknown:  # Use the subcommand's parser, so that the error shows the subcommand's usage.
         args.parser.error(f"unrecognized arguments: {' '.join(unknown)}")
+    if "verbose" in args:  # The command has the common options.
+        configure_logging(args)
     try:
-        exit_code = cast(int, args.run(args))
+        result = args.run(args)
+        exit_code: int = asyncio.run(result) if asyncio.iscoroutine(result) else result
         sys.stdout.flush()  # Flush inside the `try` block, so that write errors are caught.
         return exit_code
     except CommandError as command_error:

@@ -24,7 +24,7 @@ from aiodlock.cli.admin.formatting import (
 )
 from aiodlock.cli.admin.queries import AdminClient, open_admin_client
 from aiodlock.cli.errors import UsageError
-from aiodlock.cli.options import add_common_options, configure_logging
+from aiodlock.cli.options import add_common_options
 from aiodlock.cli.terminal import format_name_for_display
 
 _EXIT_DECLINED: Final = 1
@@ -65,7 +65,6 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 
 def _run(args: argparse.Namespace) -> int:
-    configure_logging(args)
     # Ctrl-C would not interrupt the confirmation prompt while an event loop is running. Therefore,
     # fetch the lock's state in one event loop, prompt, and then break the leases in a second loop.
     report = asyncio.run(_fetch_report(args))

@@ -31,7 +31,6 @@ from aiodlock.cli.admin.queries import (
 )
 from aiodlock.cli.options import (
     add_common_options,
-    configure_logging,
     get_urls,
     parse_duration,
 )
@@ -106,12 +105,7 @@ def _parse_interval(text: str) -> float:
         raise argparse.ArgumentTypeError(f"{error} (put PATTERN before --watch)") from None
 
 
-def _run(args: argparse.Namespace) -> int:
-    configure_logging(args)
-    return asyncio.run(_run_async(args))
-
-
-async def _run_async(args: argparse.Namespace) -> int:
+async def _run(args: argparse.Namespace) -> int:
     async with open_admin_client(args) as admin:
         if args.watch is not None:
             with _cancel_on_signal() as stopped, _open_watch_display(args) as show:

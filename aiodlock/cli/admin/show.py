@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 from dataclasses import replace
 
 from aiodlock.cli.admin.formatting import (
@@ -13,7 +12,7 @@ from aiodlock.cli.admin.formatting import (
     require_valid_name,
 )
 from aiodlock.cli.admin.queries import open_admin_client
-from aiodlock.cli.options import add_common_options, configure_logging
+from aiodlock.cli.options import add_common_options
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -34,12 +33,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     parser.set_defaults(run=_run)
 
 
-def _run(args: argparse.Namespace) -> int:
-    configure_logging(args)
-    return asyncio.run(_run_async(args))
-
-
-async def _run_async(args: argparse.Namespace) -> int:
+async def _run(args: argparse.Namespace) -> int:
     require_valid_name(args.name)
     async with open_admin_client(args) as admin:
         report = replace(await admin.fetch_report(args.name), grace=await admin.fetch_grace())

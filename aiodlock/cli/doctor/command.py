@@ -67,7 +67,6 @@ def _run(args: argparse.Namespace) -> int:
     from aiodlock.cli.doctor.catalog import Severity
     from aiodlock.cli.doctor.report import format_json, format_text
 
-    options.configure_logging(args)
     urls = options.get_urls(args)
     try:
         config = DiagnosticsConfig(args.ttl, validate_prefix(args.prefix))

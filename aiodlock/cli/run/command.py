@@ -14,7 +14,6 @@ from aiodlock.cli.errors import ExitCode, UsageError
 from aiodlock.cli.options import (
     HelpFormatter,
     add_common_options,
-    configure_logging,
     create_client_from_args,
     get_urls,
     log,
@@ -228,7 +227,6 @@ def _add_lock_type_options(parser: argparse.ArgumentParser) -> None:
 def _run(args: argparse.Namespace) -> int:
     if not _IS_SUPPORTED:
         raise UsageError("`aiodlock run` requires Linux or macOS")
-    configure_logging(args)
     command = _parse_command(args)
     client = create_client_from_args(args, failover_grace=args.failover_grace)
     try:
