@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import sys
-from dataclasses import replace
 from typing import Final
 
 from aiodlock._core.lock import get_inspector
@@ -19,10 +18,9 @@ from aiodlock.cli.admin.formatting import (
     full_report_to_json,
     print_json,
     print_notice,
-    require_valid_name,
     summarize_report,
 )
-from aiodlock.cli.admin.queries import AdminClient, open_admin_client
+from aiodlock.cli.admin.queries import AdminClient, fetch_full_report, open_admin_client
 from aiodlock.cli.errors import UsageError
 from aiodlock.cli.options import add_common_options
 from aiodlock.cli.terminal import format_name_for_display
@@ -67,7 +65,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 def _run(args: argparse.Namespace) -> int:
     # Ctrl-C would not interrupt the confirmation prompt while an event loop is running. Therefore,
     # fetch the lock's state in one event loop, prompt, and then break the leases in a second loop.
-    report = asyncio.run(_fetch_report(args))
+    report = asyncio.run(fetch_full_report(args))
     check_key_is_lock(report)
     leases = _select_leases(report, args)
     result = report.snapshot.result if args.fencing_token is None else None
@@ -137,12 +135,6 @@ def _confirm(report: LockReport, args: argparse.Namespace, question: str) -> boo
     if not answer.endswith("\n"):  # Ctrl-D ends the input without printing a newline.
         print(file=sys.stderr)
     return answer.strip().lower() in ("y", "yes")
-
-
-async def _fetch_report(args: argparse.Namespace) -> LockReport:
-    require_valid_name(args.name)
-    async with open_admin_client(args) as admin:
-        return replace(await admin.fetch_report(args.name), grace=await admin.fetch_grace())
 
 
 async def _break_leases(

@@ -19,6 +19,7 @@ from aiodlock.cli.admin.formatting import (
     LockReport,
     PartitionAssignment,
     build_partition_assignments,
+    require_valid_name,
 )
 from aiodlock.cli.options import (
     REQUEST_TIMEOUT_S,
@@ -141,6 +142,13 @@ async def open_admin_client(
             yield AdminClient(locks, [get_server_address(url) for url in urls])
     except LockError as error:
         raise to_command_error(error, urls) from error
+
+
+async def fetch_full_report(args: argparse.Namespace) -> LockReport:
+    """Return the state of the lock NAME, including the server's grace period."""
+    require_valid_name(args.name)
+    async with open_admin_client(args) as admin:
+        return replace(await admin.fetch_report(args.name), grace=await admin.fetch_grace())
 
 
 async def list_locks_and_partitions(admin: AdminClient, pattern: str, *, limit: int) -> LockListing:

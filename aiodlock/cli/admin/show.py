@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import argparse
-from dataclasses import replace
 
 from aiodlock.cli.admin.formatting import (
     format_report,
     full_report_to_json,
     print_json,
-    require_valid_name,
 )
-from aiodlock.cli.admin.queries import open_admin_client
+from aiodlock.cli.admin.queries import fetch_full_report
 from aiodlock.cli.options import add_common_options
 
 
@@ -34,9 +32,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 
 async def _run(args: argparse.Namespace) -> int:
-    require_valid_name(args.name)
-    async with open_admin_client(args) as admin:
-        report = replace(await admin.fetch_report(args.name), grace=await admin.fetch_grace())
+    report = await fetch_full_report(args)
     if args.json:
         print_json(full_report_to_json(report))
     else:
