@@ -38,9 +38,9 @@ class TableCell:
 
 def format_table(
     header: Sequence[str],
-    rows: Sequence[Sequence[TableCell]],
+    rows: Sequence[Sequence[TableCell | str]],
     *,
-    use_color: bool,
+    use_color: bool = False,
     columns: int | None = None,
     truncatable: Collection[int] = (),
 ) -> list[str]:
@@ -50,7 +50,7 @@ def format_table(
 
     Args:
         header: The column titles.
-        rows: The cells of each row.
+        rows: The cells of each row. A str is a cell without a style.
         use_color: Whether to color the cells according to their style.
         columns: The available width in characters. By default, nothing is truncated.
         truncatable: The indexes of the columns that may be truncated with an ellipsis. The other
@@ -61,7 +61,8 @@ def format_table(
     from rich.table import Table
     from rich.text import Text
 
-    texts = [header, *([cell.text for cell in row] for row in rows)]
+    cells = [[TableCell(cell) if isinstance(cell, str) else cell for cell in row] for row in rows]
+    texts = [header, *([cell.text for cell in row] for row in cells)]
     widths = [max(map(cell_len, column)) for column in zip(*texts, strict=True)]
     rule = ["-" * width for width in widths]
     if len(rows) > _MAX_RICH_ROWS and columns is None and not use_color:
@@ -86,7 +87,7 @@ def format_table(
     minimum = sum(column.min_width or 0 for column in grid.columns) + _GAP * (len(widths) - 1)
     grid.add_row(*(to_text(TableCell(title)) for title in header))
     grid.add_row(*(Text(dashes, overflow="crop", no_wrap=True) for dashes in rule))
-    for row in rows:
+    for row in cells:
         grid.add_row(*map(to_text, row))
     output = io.StringIO()
     Console(

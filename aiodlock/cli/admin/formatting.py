@@ -15,7 +15,7 @@ from aiodlock._core.tokens import Access, is_ticket
 from aiodlock._core.validation import validate_name
 from aiodlock._recipes.partition.group import compute_quota, is_member, list_members_by_age
 from aiodlock.cli.errors import CommandError, ExitCode, UsageError
-from aiodlock.cli.terminal import TableCell, escape_control_chars, format_duration, format_table
+from aiodlock.cli.terminal import escape_control_chars, format_duration, format_table
 
 LOCK_TABLE_HEADER: Final = ("name", "state", "holder", "ttl", "waiters", "wait", "fencing token")
 TRUNCATABLE_COLUMNS: Final = (LOCK_TABLE_HEADER.index("name"), LOCK_TABLE_HEADER.index("holder"))
@@ -166,11 +166,11 @@ def check_key_is_lock(report: LockReport) -> None:
         )
 
 
-def build_lock_row(report: LockReport) -> list[TableCell]:
+def build_lock_row(report: LockReport) -> tuple[str, ...]:
     """Return the row for one lock in the `ls` table."""
     first = next(iter(report.snapshot.holders), None)
     wait = report.longest_wait
-    cells = (
+    return (
         escape_control_chars(report.name),
         format_state_column(report),
         _format_holder_column(report),
@@ -179,7 +179,6 @@ def build_lock_row(report: LockReport) -> list[TableCell]:
         "-" if wait is None else format_duration(wait),
         str(first.fencing_token or "-") if first else "-",
     )
-    return [TableCell(cell) for cell in cells]
 
 
 def format_state_column(report: LockReport) -> str:
@@ -415,17 +414,9 @@ def _format_queue(snapshot: LockSnapshot, max_waiters: int | None) -> list[str]:
         label = escape_control_chars(_parse_waiter_holder_id(waiter.token)) + (
             f", {access}" if access else ""
         )
-        cells = (
-            str(position),
-            label,
-            format_duration(waiter.waited),
-            _format_waiter_heartbeat(waiter.ttl_left),
-        )
-        rows.append([TableCell(cell) for cell in cells])
-    output = [
-        "",
-        *format_table(("position", "waiter", "waited", "heartbeat"), rows, use_color=False),
-    ]
+        heartbeat = _format_waiter_heartbeat(waiter.ttl_left)
+        rows.append((str(position), label, format_duration(waiter.waited), heartbeat))
+    output = ["", *format_table(("position", "waiter", "waited", "heartbeat"), rows)]
     hidden_count = snapshot.waiters - len(rows)
     return output + ([f"and {hidden_count} more"] if hidden_count > 0 else [])
 
@@ -442,22 +433,19 @@ def _format_quorum_node_table(snapshot: LockSnapshot) -> list[str]:
     if not snapshot.votes:
         return []
     header = ("node", "holder", "ttl", "fencing token")
-    rows = [
-        [TableCell(node), *_build_quorum_node_cells(vote)] for node, vote in snapshot.votes.items()
-    ]
-    return ["", *format_table(header, rows, use_color=False)]
+    rows = [(node, *_build_quorum_node_cells(vote)) for node, vote in snapshot.votes.items()]
+    return ["", *format_table(header, rows)]
 
 
-def _build_quorum_node_cells(vote: LockSnapshot | Exception) -> list[TableCell]:
-    cells = ("none", "-", "-")
+def _build_quorum_node_cells(vote: LockSnapshot | Exception) -> tuple[str, str, str]:
     if isinstance(vote, Exception):
-        cells = (f"unreachable: {escape_control_chars(str(vote))}", "-", "-")
-    elif vote.foreign_type:
-        cells = (describe_key_type(vote.foreign_type), "-", "-")
-    elif vote.holders:
-        first = vote.holders[0]
-        cells = (_summarize_holders(vote), _format_ttl(first), str(first.fencing_token or "-"))
-    return [TableCell(cell) for cell in cells]
+        return f"unreachable: {escape_control_chars(str(vote))}", "-", "-"
+    if vote.foreign_type:
+        return describe_key_type(vote.foreign_type), "-", "-"
+    if not vote.holders:
+        return "none", "-", "-"
+    first = vote.holders[0]
+    return _summarize_holders(vote), _format_ttl(first), str(first.fencing_token or "-")
 
 
 def _holder_to_json(record: HolderRecord) -> dict[str, Any]:
@@ -514,16 +502,14 @@ def format_assignments(
     """Return the partition table followed by a blank line, or `[]` if `assignments` is empty."""
     rows = [
         [
-            TableCell(escape_control_chars(assignment["partition"])),
-            TableCell(format_short_holder_id(assignment["holder"])),
-            TableCell(str(len(assignment["names"]))),
-            TableCell(_describe_pending_rebalance(assignment)),
+            escape_control_chars(assignment["partition"]),
+            format_short_holder_id(assignment["holder"]),
+            str(len(assignment["names"])),
+            _describe_pending_rebalance(assignment),
         ]
         for assignment in assignments
     ]
-    table_lines = format_table(
-        _PARTITION_HEADER, rows, use_color=False, columns=columns, truncatable=(0, 1)
-    )
+    table_lines = format_table(_PARTITION_HEADER, rows, columns=columns, truncatable=(0, 1))
     return [*table_lines, ""] if rows else []
 
 

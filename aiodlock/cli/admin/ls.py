@@ -241,7 +241,7 @@ def _format_listing(
 ) -> list[str]:
     rows = [build_lock_row(report) for report in listing.reports[:max_rows]]
     lock_lines = format_table(
-        LOCK_TABLE_HEADER, rows, use_color=False, columns=columns, truncatable=TRUNCATABLE_COLUMNS
+        LOCK_TABLE_HEADER, rows, columns=columns, truncatable=TRUNCATABLE_COLUMNS
     )
     return format_assignments(listing.assignments[:max_rows], columns) + lock_lines
 

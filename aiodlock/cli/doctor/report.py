@@ -74,7 +74,7 @@ def format_json(findings: Sequence[Finding], config: DiagnosticsConfig, exit_cod
     )
 
 
-def _build_rows(findings: Sequence[Finding], width: int) -> Iterator[list[TableCell]]:
+def _build_rows(findings: Sequence[Finding], width: int) -> Iterator[list[TableCell | str]]:
     severity_width = max(len(finding.kind.severity) for finding in findings)
     check_width = max(len(_HEADER[1]), *(len(finding.kind.check) for finding in findings))
     text_width = width - severity_width - check_width - 4
@@ -83,13 +83,9 @@ def _build_rows(findings: Sequence[Finding], width: int) -> Iterator[list[TableC
         first, *rest = textwrap.wrap(
             _escape_unprintable(finding.text), text_width, break_on_hyphens=False
         ) or [""]
-        yield [
-            TableCell(kind.severity, _STYLES[kind.severity]),
-            TableCell(kind.check),
-            TableCell(first),
-        ]
+        yield [TableCell(kind.severity, _STYLES[kind.severity]), kind.check, first]
         for line in rest:
-            yield [TableCell(""), TableCell(""), TableCell(line)]
+            yield ["", "", line]
 
 
 def _escape_unprintable(text: str) -> str:
