@@ -126,10 +126,8 @@ def escape_control_chars(text: str) -> str:
     lock name into another command.
     """
     escaped = "".join(map(_escape_char, text))
-    leading, trailing = (
-        len(escaped) - len(escaped.lstrip(" ")),
-        len(escaped) - len(escaped.rstrip(" ")),
-    )
+    leading = len(escaped) - len(escaped.lstrip(" "))
+    trailing = len(escaped) - len(escaped.rstrip(" "))
     if leading == len(escaped):
         return r"\x20" * leading
     return r"\x20" * leading + escaped.strip(" ") + r"\x20" * trailing

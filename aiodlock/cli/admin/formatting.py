@@ -466,10 +466,8 @@ def build_partition_assignments(
     The list starts with the current members, in the order in which they joined. They are followed
     by former members that still hold items.
     """
-    members, item_prefix = (
-        [format_holder_id(record) for record in list_members_by_age(group.snapshot)],
-        f"{group.name}:",
-    )
+    members = [format_holder_id(record) for record in list_members_by_age(group.snapshot)]
+    item_prefix = f"{group.name}:"
     items_by_holder: dict[str, list[str]] = {member: [] for member in members}
     for report in reports:
         if (

@@ -132,10 +132,8 @@ async def _watch(
     If the first query cannot reach the server, this function raises the error. If the server
     becomes unreachable later, the previous list is displayed together with the error message.
     """
-    listing, error_message = (
-        await list_locks_and_partitions(admin, args.pattern, limit=args.limit),
-        "",
-    )
+    listing = await list_locks_and_partitions(admin, args.pattern, limit=args.limit)
+    error_message = ""
     elapsed = 0.0
     while not stopped.is_set():
         show(listing, error_message)
@@ -144,10 +142,8 @@ async def _watch(
         await asyncio.sleep(max(args.watch, elapsed))
         started_at = time.monotonic()
         try:
-            listing, error_message = (
-                await list_locks_and_partitions(admin, args.pattern, limit=args.limit),
-                "",
-            )
+            listing = await list_locks_and_partitions(admin, args.pattern, limit=args.limit)
+            error_message = ""
         except ServerUnreachableError as error:
             error_message = str(error)
         elapsed = time.monotonic() - started_at

@@ -139,10 +139,8 @@ def _run_scenario(
             f"     killed process 1 while it held the lock; acquisitions so far: {acquired}"
         )
         pool.run_until(_make_timeout_predicate(_OBSERVATION_S))
-        planned_rounds, has_timed_out = (
-            max(1, int(seconds / _OBSERVATION_S) - 1),
-            _make_timeout_predicate(seconds + _PHASE_TIMEOUT_S),
-        )
+        planned_rounds = max(1, int(seconds / _OBSERVATION_S) - 1)
+        has_timed_out = _make_timeout_predicate(seconds + _PHASE_TIMEOUT_S)
         # Each round gives one worker a job that outlasts the TTL. On a busy machine, the planned
         # rounds may be too few to show whether holders overlap and whether the lock recovers after
         # its holder is killed. Run extra rounds until the result is conclusive or time runs out.
