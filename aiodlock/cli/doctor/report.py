@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import shutil
 import textwrap
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, TypeVar
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from typing import Final
 
 from aiodlock._backends.diagnostics import DiagnosticsConfig
 from aiodlock.cli.doctor.catalog import Finding, FindingKind, Severity, get_worst_severity
 from aiodlock.cli.terminal import CellStyle, TableCell, format_table
-
-_T = TypeVar("_T")
 
 _HEADER: Final = ("", "check", "result")
 _MAX_WIDTH: Final = 100  # Longer lines are hard to read.
@@ -29,7 +28,7 @@ def format_text(findings: Sequence[Finding], config: DiagnosticsConfig, *, use_c
     """Format the report as text: a table for each server, then explanations and a summary."""
     width = max(_MIN_WIDTH, min(shutil.get_terminal_size((80, 24)).columns - 1, _MAX_WIDTH))
     lines: list[str] = []
-    addresses = _deduplicate(finding.address for finding in findings)
+    addresses = dict.fromkeys(finding.address for finding in findings)
     has_multiple_servers = len(addresses) > 1
     for address in addresses:
         server_findings = [finding for finding in findings if finding.address == address]
@@ -38,12 +37,12 @@ def format_text(findings: Sequence[Finding], config: DiagnosticsConfig, *, use_c
             _HEADER, list(_build_rows(server_findings, width)), use_color=use_color
         )
         lines.append("")
-    kinds = _deduplicate(finding.kind for finding in findings)
+    kinds = dict.fromkeys(finding.kind for finding in findings)
     for kind in sorted(kinds, key=lambda kind: kind.severity.rank, reverse=True):
         if kind.severity is not Severity.OK:
             affected = [item.address for item in findings if item.kind is kind and item.address]
             lines += _format_explanation(
-                kind, _deduplicate(affected) if has_multiple_servers else (), width
+                kind, dict.fromkeys(affected) if has_multiple_servers else (), width
             )
     lines.append(_format_summary(findings, config))
     return "\n".join(lines)
@@ -93,7 +92,7 @@ def _escape_unprintable(text: str) -> str:
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
 
-def _format_explanation(kind: FindingKind, affected: Sequence[str], width: int) -> list[str]:
+def _format_explanation(kind: FindingKind, affected: Collection[str], width: int) -> list[str]:
     return [
         f"{kind.severity}: {kind.id} ({kind.check})",
         *(_wrap_labeled("at", ", ".join(affected), width) if affected else ()),
@@ -114,17 +113,11 @@ def _wrap_labeled(label: str, text: str, width: int) -> list[str]:
 
 
 def _format_summary(findings: Sequence[Finding], config: DiagnosticsConfig) -> str:
-    counts = {
-        severity: sum(finding.kind.severity is severity for finding in findings)
-        for severity in reversed(Severity)
-        if severity is not Severity.OK
-    }
+    counts = Counter(finding.kind.severity for finding in findings)
     parts = [
-        f"{count} {severity}{'s'[: count != 1]}" for severity, count in counts.items() if count
+        f"{count} {severity}{'s'[: count != 1]}"
+        for severity in reversed(Severity)
+        if severity is not Severity.OK and (count := counts[severity])
     ]
     heading = f"Summary (TTL {config.ttl:g} s, prefix {config.prefix!r}): "
     return heading + (", ".join(parts) or "no problems found")
-
-
-def _deduplicate(items: Iterable[_T]) -> list[_T]:
-    return list(dict.fromkeys(items))
