@@ -14,7 +14,7 @@ import sys
 from collections.abc import Sequence
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
-from typing import NoReturn, cast
+from typing import NoReturn
 
 from aiodlock.cli import completion, postgres, server
 from aiodlock.cli.admin import break_, ls, show, wait
