@@ -287,5 +287,7 @@ def _is_valid_option(name: str, value: str, scheme: str, topology: Topology) -> 
 
 
 def _create_client(options: Mapping[str, Any], endpoint: Endpoint | None = None) -> Redis:
-    address = {} if endpoint is None else endpoint._asdict()
+    address: dict[str, Any] = (
+        {} if endpoint is None else {"host": endpoint.host, "port": endpoint.port}
+    )
     return Redis.from_pool(ConnectionPool(**options, **address))
