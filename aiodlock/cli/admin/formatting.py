@@ -108,7 +108,7 @@ class LockReport:
                 return "ticket"
             if tokens.parse_tick(first.value) is not None:
                 return "tick"
-            return "cooldown" if _is_cooldown(first) else _KIND_BY_ACCESS[first.access]
+            return "cooldown" if tokens.is_cooldown(first.value) else _KIND_BY_ACCESS[first.access]
         if self.snapshot.guard_pids:
             return "guarded"
         for waiter in self.snapshot.queue:
@@ -187,9 +187,8 @@ def format_state_column(report: LockReport) -> str:
     if report.kind == "lock":
         return "held" if report.snapshot.holders else "not held"
     if report.kind == "readers" and report.snapshot.holders:
-        return f"{holder_count} {'member' if report.is_partition_group else 'reader'}" + "s" * (
-            holder_count > 1
-        )
+        noun = "member" if report.is_partition_group else "reader"
+        return f"{holder_count} {noun}{'s' * (holder_count > 1)}"
     if report.kind == "semaphore":
         return f"{holder_count} of {report.permits} permits"
     return report.kind
@@ -202,13 +201,8 @@ def format_report(report: LockReport, *, max_waiters: int | None = None) -> list
     fields = [
         ("name", escape_control_chars(report.name)),
         ("key", escape_control_chars(report.key)),
+        ("state", format_state_column(report) if is_held else _describe_unheld_state(report)),
     ]
-    fields.append(
-        (
-            "state",
-            format_state_column(report) if is_held else _describe_state_without_holder(report),
-        )
-    )
     if report.grace is not None and report.grace.remaining:
         remaining = format_duration(report.grace.remaining)
         fields.append(("grace period", f"no locks are granted for another {remaining}"))
@@ -231,11 +225,9 @@ def format_report(report: LockReport, *, max_waiters: int | None = None) -> list
 
 def describe_key_type(key_type: str) -> str:
     """Return a noun phrase for a key type, such as "a hash"."""
-    return (
-        f"a value of {key_type}"
-        if key_type == _UNKNOWN_TYPE
-        else f"a {escape_control_chars(key_type)}"
-    )
+    if key_type == _UNKNOWN_TYPE:
+        return f"a value of {key_type}"
+    return f"a {escape_control_chars(key_type)}"
 
 
 def summarize_report(report: LockReport) -> str:
@@ -244,16 +236,11 @@ def summarize_report(report: LockReport) -> str:
     if snapshot.foreign_type:
         return f"not a lock (its key holds {describe_key_type(snapshot.foreign_type)})"
     if snapshot.holders:
-        first = snapshot.holders[0]
-        ttl = (
-            "no expiry"
-            if first.ttl_left is None
-            else f"expires in {format_duration(first.ttl_left)}"
-        )
-        holder = escape_control_chars(format_holder_id(first)) + _format_other_holder_count(
-            snapshot
-        )
-        return f"held by {holder}, {ttl}, {snapshot.waiters} waiting"
+        holder = escape_control_chars(format_holder_id(snapshot.holders[0]))
+        holder += _format_other_holder_count(snapshot)
+        ttl_left = snapshot.holders[0].ttl_left
+        expiry = "no expiry" if ttl_left is None else f"expires in {format_duration(ttl_left)}"
+        return f"held by {holder}, {expiry}, {snapshot.waiters} waiting"
     if snapshot.guard_pids:
         return f"guarded by {_describe_blocking_transaction(snapshot.guard_pids[0])}"
     if snapshot.undecided:
@@ -324,33 +311,24 @@ def format_holder_id(record: HolderRecord) -> str:
     return f"{record.value[:8]}... ({length} bytes)" if length > 8 else record.value
 
 
-def _is_cooldown(record: HolderRecord) -> bool:
-    """Return whether the record is a cooldown, which keeps a released lock unavailable."""
-    return record.owner_token == tokens.make_cooldown_token(record.owner_token)
-
-
 def _parse_waiter_holder_id(token: str) -> str:
     parsed = tokens.parse_lock_value(tokens.format_lock_value(token, 0))
     return parsed.holder if parsed else "(unknown)"
 
 
 def _format_holder_column(report: LockReport) -> str:
-    if report.snapshot.foreign_type:
-        return describe_key_type(report.snapshot.foreign_type)
-    if not report.snapshot.holders:
-        return (
-            "unknown"
-            if report.snapshot.undecided
-            else "none" + _format_minority_holder_note(report.snapshot)
-        )
-    return _summarize_holders(report.snapshot)
+    snapshot = report.snapshot
+    if snapshot.foreign_type:
+        return describe_key_type(snapshot.foreign_type)
+    if snapshot.holders:
+        return _summarize_holders(snapshot)
+    return "unknown" if snapshot.undecided else "none" + _format_minority_holder_note(snapshot)
 
 
 def _summarize_holders(snapshot: LockSnapshot) -> str:
     """Return the shortened ID of the first holder, followed by the number of other holders."""
-    return format_short_holder_id(
-        format_holder_id(snapshot.holders[0])
-    ) + _format_other_holder_count(snapshot)
+    first = format_short_holder_id(format_holder_id(snapshot.holders[0]))
+    return first + _format_other_holder_count(snapshot)
 
 
 def format_short_holder_id(holder: str) -> str:
@@ -362,7 +340,7 @@ def _format_other_holder_count(snapshot: LockSnapshot) -> str:
     return f" and {snapshot.holder_count - 1} more" if snapshot.holder_count > 1 else ""
 
 
-def _describe_state_without_holder(report: LockReport) -> str:
+def _describe_unheld_state(report: LockReport) -> str:
     if report.snapshot.undecided:
         return "unknown (the lock may be held on unreachable nodes)"
     if report.grace is not None and report.grace.remaining:
@@ -384,23 +362,20 @@ def _format_minority_holder_note(snapshot: LockSnapshot) -> str:
 
 
 def _build_holder_fields(record: HolderRecord) -> list[tuple[str, str]]:
-    age_note = (
-        f" (acquired {format_duration(record.held_for)} ago)" if record.held_for is not None else ""
-    )
-    access_note = f", {record.access} lock" if record.access in ("read", "write") else ""
-    state_note = " (released; in cooldown until the TTL expires)" if _is_cooldown(record) else ""
+    holder = escape_control_chars(format_holder_id(record))
+    if record.access in ("read", "write"):
+        holder += f", {record.access} lock"
     if is_ticket(record.value):
-        state_note = " (being transferred; waiting for another process to adopt it)"
+        holder += " (being transferred; waiting for another process to adopt it)"
     elif tokens.parse_tick(record.value) is not None:
-        state_note = " (record of a completed cron run; the timestamp is its scheduled time in UTC)"
-    return [
-        ("holder", escape_control_chars(format_holder_id(record)) + access_note + state_note),
-        (
-            "  ttl",
-            _format_ttl(record) + (" (never expires)" if record.ttl_left is None else ""),
-        ),
-        ("  fencing token", f"{record.fencing_token or 'none'}{age_note}"),
-    ]
+        holder += " (record of a completed cron run; the timestamp is its scheduled time in UTC)"
+    elif tokens.is_cooldown(record.value):
+        holder += " (released; in cooldown until the TTL expires)"
+    ttl = "none (never expires)" if record.ttl_left is None else format_duration(record.ttl_left)
+    fencing_token = str(record.fencing_token or "none")
+    if record.held_for is not None:
+        fencing_token += f" (acquired {format_duration(record.held_for)} ago)"
+    return [("holder", holder), ("  ttl", ttl), ("  fencing token", fencing_token)]
 
 
 def _format_ttl(record: HolderRecord) -> str:
