@@ -194,7 +194,7 @@ def get_backend(locks: LockClient) -> Backend:
     return locks._get_or_create_runtime().backend  # noqa: SLF001
 
 
-def check_not_held_by_parent_run(name: str, holders: Iterable[str | None]) -> None:
+def check_not_held_by_parent_run(name: str, holders: Iterable[str]) -> None:
     """Raise an error if this process was started by an `aiodlock run` that holds the lock.
 
     `aiodlock run` passes its holder ID to its child processes in an environment variable. This

@@ -123,9 +123,8 @@ async def _acquire_unless_held_by_parent(lock: Lock) -> Lease:
     if os.environ.get(HOLDERS_ENV_VAR):
         # If the server is unreachable, skip this check and let `acquire()` handle the outage.
         with contextlib.suppress(ServerUnreachableError):
-            info = await lock.inspect()
-            shared_holders = (entry.holder for entry in getattr(info, "holders", ()))
-            check_not_held_by_parent_run(lock.name, (info.holder, *shared_holders))
+            holders = (await lock.inspect()).holders
+            check_not_held_by_parent_run(lock.name, (entry.holder for entry in holders))
     return await lock.acquire()
 
 
