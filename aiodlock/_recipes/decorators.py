@@ -37,9 +37,9 @@ class NameTemplate:
             lock name.
     """
 
-    def __init__(self, text: str, function: Callable[..., Any]) -> None:
+    def __init__(self, text: str, signature: inspect.Signature) -> None:
         self._text = text
-        self._signature = get_signature(function)
+        self._signature = signature
         if not self._validate_fields(text):
             validate_name(text.format())
         self._parts = list(_FORMATTER.parse(text))
@@ -127,8 +127,8 @@ class OnceNameTemplate(NameTemplate):
     If two unrelated calls had the same name, one call would receive the other's cached result.
     """
 
-    def __init__(self, text: str, function: Callable[..., Any]) -> None:
-        super().__init__(text, function)
+    def __init__(self, text: str, signature: inspect.Signature) -> None:
+        super().__init__(text, signature)
         for (_, field, spec, _), (literal, _, next_spec, _) in itertools.pairwise(self._parts):
             if field and not (literal or spec or next_spec):
                 raise ValueError(
@@ -378,7 +378,8 @@ def _prepare_name(
     builds the lock name each time the decorated function is called.
     """
     if isinstance(name, str):
-        return functools.partial(OnceNameTemplate if shares_results else NameTemplate, name)
+        template_class = OnceNameTemplate if shares_results else NameTemplate
+        return lambda function: template_class(name, get_signature(function))
     if not callable(name) or inspect.iscoroutinefunction(name):
         raise TypeError(
             f"{method_name}() requires a name template, as in "

@@ -7,7 +7,7 @@ import contextlib
 import functools
 import inspect
 import string
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Annotated, Any, get_args, get_origin
 
 from fastapi import params
@@ -28,9 +28,9 @@ class PathNameTemplate:
         fields = [name for _, name, _, _ in string.Formatter().parse(text) if name is not None]
         self._text = validate_name(text)
         self._fields = sorted({name.partition(".")[0] for name in fields})
-        self._template = NameTemplate(
-            text, _make_stub_function(filter(str.isidentifier, self._fields))
-        )
+        names = filter(str.isidentifier, self._fields)
+        parameters = [inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY) for name in names]
+        self._template = NameTemplate(text, inspect.Signature(parameters))
 
     async def __call__(self, _connection: HTTPConnection) -> str:
         # The parameter name `_connection` starts with an underscore so that it does not collide
@@ -54,20 +54,6 @@ def make_validation_error(connection: HTTPConnection, problems: list[Any]) -> Ex
     if connection.scope["type"] == "websocket":
         return WebSocketRequestValidationError(problems)
     return RequestValidationError(problems)
-
-
-def _make_stub_function(parameters: Iterable[str]) -> Callable[..., None]:
-    """Return an empty function whose signature has the given parameter names.
-
-    `NameTemplate` needs a function so that it can check the template's fields against a signature.
-    """
-
-    def function() -> None: ...
-
-    kind = inspect.Parameter.KEYWORD_ONLY
-    signature = inspect.Signature([inspect.Parameter(name, kind) for name in parameters])
-    function.__signature__ = signature  # type: ignore[attr-defined]
-    return function
 
 
 def _convert_route_param(connection: HTTPConnection, name: str) -> object:
