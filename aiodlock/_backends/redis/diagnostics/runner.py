@@ -23,9 +23,7 @@ from .facts import ServerFacts
 from .quorum_checks import has_reachable_majority, run_quorum_checks
 
 
-async def diagnose(
-    servers: Sequence[RedisServer], *, ttl: float, prefix: str, request_timeout: float
-) -> Diagnosis:
+async def diagnose(servers: Sequence[RedisServer], config: DiagnosticsConfig) -> Diagnosis:
     """Check all servers concurrently, and return the findings.
 
     With Sentinel or Redis Cluster, the primaries are looked up first. After that, the checks take
@@ -43,7 +41,6 @@ async def diagnose(
             "Cannot run diagnostics, because this LockClient was created from a redis-py client. "
             "Create the LockClient from a URL instead."
         )
-    config = DiagnosticsConfig(ttl, prefix, request_timeout)
     groups = await asyncio.gather(*(_collect_primaries(url, config) for url in urls))
     nodes = [node for group in groups for node in group]
     is_quorum = len(urls) > 1

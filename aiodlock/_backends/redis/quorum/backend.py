@@ -50,6 +50,7 @@ from ...._core.errors import (
 )
 from ...._core.records import Diagnosis, LockSnapshot, NameListing
 from ...._core.tasks import BackgroundTasks
+from ...diagnostics import DiagnosticsConfig
 from ...inflight import retry_request
 from ..commands import (
     AcquireCall,
@@ -391,9 +392,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         """
         from ..diagnostics.runner import diagnose
 
-        return await diagnose(
-            self._servers, ttl=ttl, prefix=self._prefix, request_timeout=self._request_timeout
-        )
+        config = DiagnosticsConfig(ttl, self._prefix, self._request_timeout)
+        return await diagnose(self._servers, config)
 
     async def aclose(self) -> None:
         await asyncio.gather(*(node.aclose() for node in self._nodes))
