@@ -185,11 +185,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             return refusal
         if outcome != "yes":
             raise self._make_round_error(first_round, _describe_acquire_reply)
-        grants = [
-            result
-            for result in first_round.get_replies(is_yes=True).values()
-            if type(result) is Granted
-        ]
+        yes_votes = first_round.get_replies(is_yes=True).values()
+        grants = [vote for vote in yes_votes if type(vote) is Granted]
         deadline = min(grant.deadline for grant in grants)
         if not self._fencing:
             return Granted(acquisition.token, None, deadline)
@@ -568,16 +565,14 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 return copy_error(errors[0], errors[0].name)
         descriptions = {}
         for index, node in enumerate(self._nodes):
-            node_error = round_.errors.get(index, "no reply yet")
-            reply = round_.replies.get(index, _NO_REPLY)
-            descriptions[node.label] = str(node_error) if reply is _NO_REPLY else describe(reply)
+            if index in round_.replies:
+                descriptions[node.label] = describe(round_.replies[index])
+            else:
+                descriptions[node.label] = str(round_.errors.get(index, "no reply yet"))
         outcome = round_.tally.outcome
         return NoMajorityError(
             "unreachable" if outcome == "unreachable" else "undecided", descriptions
         )
-
-
-_NO_REPLY: Final = object()
 
 
 async def _retry_round(run_round: Callable[..., Awaitable[_T]], timeout: float) -> _T:

@@ -148,14 +148,14 @@ class QuorumNode:
         self, call: ScriptCall, timeout: float, *, retry: bool
     ) -> asyncio.Future[Any]:
         """Run `call` in a background task that first connects and checks permissions if needed."""
-        coroutine = self._execute(call, timeout, retry=retry)
-        return self._background.start(coroutine, f"request to {self.label} for", call.name)
 
-    async def _execute(self, call: ScriptCall, timeout: float, *, retry: bool) -> object:
-        try:
-            return await self._executor.execute(call, timeout, retry=retry)
-        except Exception as error:
-            return error
+        async def execute() -> object:
+            try:
+                return await self._executor.execute(call, timeout, retry=retry)
+            except Exception as error:
+                return error
+
+        return self._background.start(execute(), f"request to {self.label} for", call.name)
 
     def _on_request_done(
         self,
