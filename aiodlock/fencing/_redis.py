@@ -208,9 +208,8 @@ class RedisFence:
             redis.RedisError: The server did not respond, or returned an error.
         """
         key = f"{self._prefix}once:{{{validate_name(name).translate(_ESCAPES)}}}"
-        return bool(
-            await self._run_script(_CLAIM_ONCE_SCRIPT, key, _generate_request_id(), _to_ttl_ms(ttl))
-        )
+        ttl_ms = 0 if ttl is None else round(validate_ttl("ttl", ttl) * 1000)  # 0 is no expiry.
+        return bool(await self._run_script(_CLAIM_ONCE_SCRIPT, key, _generate_request_id(), ttl_ms))
 
     async def _run_script(self, script: str, key: str, *arguments: CommandArg) -> Any:
         # The scripts are short, so send their text with EVAL. EVALSHA would need a fallback for a
@@ -251,9 +250,3 @@ def _build_write_args(grant: Grant, commands: Sequence[Sequence[CommandArg]]) ->
             )
         arguments += (len(command), *command)
     return arguments
-
-
-def _to_ttl_ms(ttl: float | timedelta | None) -> int:
-    if ttl is None:
-        return 0
-    return round(validate_ttl("ttl", ttl) * 1000)

@@ -148,8 +148,7 @@ class SqlFence:
             Martin Kleppmann, "How to do distributed locking" (2016), describes fencing tokens.
             aiodlock adds the step of storing the token before the first read.
         """
-        grant = to_grant(lease)
-        await self._execute_or_raise_stale(connection, _CLAIM_SQL, grant)
+        await self._execute_or_raise_stale(connection, _CLAIM_SQL, to_grant(lease))
 
     async def check(self, connection: object, lease: HasFencingToken) -> None:
         """Check that the lease's fencing token is still stored, and lock the row that stores it.
@@ -172,8 +171,7 @@ class SqlFence:
             Exception: Errors from the database driver propagate. See `claim` for how to handle
                 serialization errors.
         """
-        grant = to_grant(lease)
-        await self._execute_or_raise_stale(connection, _CHECK_SQL, grant)
+        await self._execute_or_raise_stale(connection, _CHECK_SQL, to_grant(lease))
 
     async def claim_once(self, connection: object, name: str) -> bool:
         """Claim an idempotency key, such as a task ID, so that the task runs only once.
