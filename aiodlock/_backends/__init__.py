@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, Literal, assert_never
+from typing import Final, Literal
 
 from .._core.backend import BackendFactory
 from .urls import UrlLike, normalize_url
@@ -29,7 +29,7 @@ def create_factory(url: UrlLike) -> BackendFactory:
         RuntimeError: The backend needs a package that is not installed.
     """
     url = normalize_url(url)
-    match package := _get_backend_package(url):
+    match _get_backend_package(url):
         case "redis":
             from .redis import factory as redis
 
@@ -46,8 +46,6 @@ def create_factory(url: UrlLike) -> BackendFactory:
             from .zookeeper import factory as zookeeper
 
             return zookeeper.from_url(url)
-        case _:
-            assert_never(package)
 
 
 def create_diagnostics_factory(urls: Sequence[str]) -> BackendFactory:

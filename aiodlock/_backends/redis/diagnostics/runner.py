@@ -31,16 +31,9 @@ async def diagnose(servers: Sequence[RedisServer], config: DiagnosticsConfig) ->
     own connect timeout.
 
     The checks open their own connections, so that they can report why a login fails.
-
-    Raises:
-        ValueError: The lock client was created from a redis-py client instead of a URL.
     """
     urls = [server.url for server in servers if server.url is not None]
-    if len(urls) < len(servers):
-        raise ValueError(
-            "Cannot run diagnostics, because this LockClient was created from a redis-py client. "
-            "Create the LockClient from a URL instead."
-        )
+    assert len(urls) == len(servers), "doctor always creates its client from URLs"
     groups = await asyncio.gather(*(_collect_primaries(url, config) for url in urls))
     nodes = [node for group in groups for node in group]
     is_quorum = len(urls) > 1
