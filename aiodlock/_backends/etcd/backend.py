@@ -266,15 +266,16 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         cooldown_until: float | None = None,
         retry: bool = True,
     ) -> ReleaseResult:
-        contender = acquisition.get_backend_state()
+        name, contender = acquisition.name, acquisition.get_backend_state()
 
         async def release() -> ReleaseResult:
             async with contender.mutex:
                 released = await contender.release(cooldown_until)
             if released.removed and contender.lease is not None and cooldown_until is not None:
-                revoke = partial(self._revoke_lease, acquisition.name, contender.lease.id)
+                revoke = partial(self._lease_pool.revoke, contender.lease.id)
+                request = partial(self._request, "other", name, revoke, self._request_timeout)
                 # Schedule the key's deletion for the end of the cooldown.
-                self._cleanup.schedule(acquisition.name, cooldown_until, revoke)
+                self._cleanup.schedule(name, cooldown_until, request)
             return released
 
         async def attempt(timeout: float) -> ReleaseResult:
@@ -284,7 +285,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
                 self._delete_batcher, timeout
             ):
                 return ReleaseResult(True, None, was_retried=False)
-            return await self._request("release", acquisition.name, release, deadline - clock.now())
+            return await self._request("release", name, release, deadline - clock.now())
 
         return await (retry_request(attempt, timeout) if retry else attempt(timeout))
 
@@ -299,11 +300,6 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
                 return await contender.break_lock()
 
         return await retry_request(partial(self._request, "release", name, break_lock), timeout)
-
-    async def _revoke_lease(self, name: str, lease_id: str) -> None:
-        await self._request(
-            "other", name, partial(self._lease_pool.revoke, lease_id), self._request_timeout
-        )
 
     async def inspect(
         self, name: str, *, timeout: float, include_waiters: bool = False
