@@ -232,34 +232,27 @@ def _run(args: argparse.Namespace) -> int:
     try:
         if args.cron is None and (args.timezone is not None or args.misfire_grace is not None):
             raise ValueError("--timezone and --misfire-grace require --cron")
-        if _is_periodic(args):
-            _build_periodic_job_runner(client, args)
-        else:
-            _build_lock(client, args)
+        is_periodic = args.every is not None or args.cron is not None
+        target = (_build_periodic_job_runner if is_periodic else _build_lock)(client, args)
     except (TypeError, ValueError) as error:
         raise UsageError(str(error)) from None
     from aiodlock.cli.run.signals import interrupt_process_group
+    from aiodlock.cli.run.supervisor import run_command_with_lock, run_periodically
 
-    code = asyncio.run(_run_async(command, client, args))
+    if isinstance(target, Lock):
+        run = run_command_with_lock(client, target, command)
+    else:
+        run = run_periodically(client, target, command)
+    try:
+        code = asyncio.run(run)
+    except LockTimeoutError as error:
+        log.warning("%s", error)
+        code = int(args.conflict_exit_code)
+    except LockError as error:
+        raise to_command_error(error, get_urls(args)) from None
     if code == _EXIT_INTERRUPTED:
         interrupt_process_group()
     return code
-
-
-async def _run_async(command: list[str], client: LockClient, args: argparse.Namespace) -> int:
-    """Run the command under the lock and return the exit code."""
-    from aiodlock.cli.run.supervisor import run_command_with_lock, run_periodically
-
-    urls = get_urls(args)
-    try:
-        if _is_periodic(args):
-            return await run_periodically(client, _build_periodic_job_runner(client, args), command)
-        return await run_command_with_lock(client, _build_lock(client, args), command)
-    except LockTimeoutError as error:
-        log.warning("%s", error)
-        return int(args.conflict_exit_code)
-    except LockError as error:
-        raise to_command_error(error, urls) from None
 
 
 def _parse_command(args: argparse.Namespace) -> list[str]:
@@ -276,10 +269,6 @@ def _parse_command(args: argparse.Namespace) -> list[str]:
     if command == args.command and command[0].startswith("-"):
         raise UsageError(f"option {command[0]} must come before NAME")
     return command
-
-
-def _is_periodic(args: argparse.Namespace) -> bool:
-    return args.every is not None or args.cron is not None
 
 
 def _build_periodic_job_runner(
