@@ -158,11 +158,13 @@ class _AiosqliteAdapter(_SqliteAdapter):
 class _SqlAlchemyAdapter:
     """Runs statements on a SQLAlchemy connection, in the transaction that SQLAlchemy manages."""
 
-    def __init__(self, connection: Any, driver: SqlAdapter, *, autocommits: bool) -> None:
-        self.placeholders = driver.placeholders
+    def __init__(self, connection: Any, raw: Any) -> None:
         self._connection = connection
-        self._driver = driver
-        self._autocommits = autocommits
+        self._driver = _create_driver_adapter(raw.driver_connection)
+        self.placeholders = self._driver.placeholders
+        # With asyncpg, SQLAlchemy does not send BEGIN until the first statement. Before that, the
+        # `autocommit` setting is the only way to tell whether a transaction will be started.
+        self._autocommits = getattr(raw.dbapi_connection, "autocommit", False) is True
 
     @classmethod
     async def from_connection(cls, connection: Any) -> SqlAdapter:
@@ -170,13 +172,7 @@ class _SqlAlchemyAdapter:
             # SQLAlchemy normally begins a transaction on the first statement. Begin it now, because
             # `SqlFence` checks for a transaction before it runs any statement.
             await connection.begin()
-        raw = await connection.get_raw_connection()
-        # With asyncpg, SQLAlchemy does not send BEGIN until the first statement. Before that, the
-        # `autocommit` setting is the only way to tell whether a transaction will be started.
-        autocommits = getattr(raw.dbapi_connection, "autocommit", False) is True
-        return cls(
-            connection, _create_driver_adapter(raw.driver_connection), autocommits=autocommits
-        )
+        return cls(connection, await connection.get_raw_connection())
 
     def will_use_transaction(self) -> bool:
         if isinstance(self._driver, _AsyncpgAdapter):
