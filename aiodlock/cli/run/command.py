@@ -8,7 +8,7 @@ import functools
 import signal
 from typing import TYPE_CHECKING, Any, Final
 
-from aiodlock import LockClient, LockError, LockTimeoutError
+from aiodlock import Lock, LockClient, LockError, LockTimeoutError
 from aiodlock._core.validation import LiteralName
 from aiodlock.cli.errors import ExitCode, UsageError
 from aiodlock.cli.options import (
@@ -23,8 +23,6 @@ from aiodlock.cli.options import (
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
-
-    from aiodlock import Lock
 
 # Windows lacks the POSIX signals and process groups that this command needs.
 _IS_SUPPORTED: Final = hasattr(signal.Signals, "SIGHUP")
