@@ -385,9 +385,8 @@ class EtcdContender:
         This does not use a transaction, because etcd may reject transactions when its storage quota
         is exceeded.
         """
-        return (
-            int((await self._gateway.request("kv/deleterange", {"key": key})).get("deleted", 0)) > 0
-        )
+        response = await self._gateway.request("kv/deleterange", {"key": key})
+        return int(response.get("deleted", 0)) > 0
 
     async def _fetch_other_holder(self) -> str | None:
         oldest = parse_entries(await self._gateway.request("kv/range", self._holder_query))

@@ -122,9 +122,8 @@ class EtcdLeasePool:
         response = await self._gateway.request(
             "lease/timetolive", {"ID": lease_id}, ignore_code=NOT_FOUND
         )
-        return float(
-            max(0, min(int(response.get("TTL", 0)) + 1, int(response.get("grantedTTL", 0))))
-        )
+        remaining = min(int(response.get("TTL", 0)) + 1, int(response.get("grantedTTL", 0)))
+        return float(max(0, remaining))
 
     async def aclose(self) -> None:
         """Revoke the idle leases, spending at most `_CLOSE_TIMEOUT_S` seconds.

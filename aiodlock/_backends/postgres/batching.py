@@ -215,9 +215,8 @@ class RequestBatcher:
         for call, reply in zip(batch, replies, strict=True):
             if reply == ["blocked"]:
                 call.on_skipped()
-                (self._holder_calls if call.operation == "extend" else self._other_calls).append(
-                    call
-                )
+                queue = self._holder_calls if call.operation == "extend" else self._other_calls
+                queue.append(call)
                 continue
             call.on_reply(["cached", results[call.key]] if reply == ["cached"] else reply)
             if not self.is_subscribed and len(reply) > 2:
