@@ -102,9 +102,7 @@ def _run_with_connection(url: str, work: Callable[[Any], Awaitable[_T]]) -> _T:
 
     try:
         return asyncio.run(run())
-    except PermissionDeniedError as error:
-        raise CommandError(
-            f"{get_server_address(url)}: {error}", ExitCode.PERMISSION_DENIED
-        ) from None
-    except TransientError as error:
-        raise CommandError(f"{get_server_address(url)}: {error}", ExitCode.UNREACHABLE) from None
+    except (PermissionDeniedError, TransientError) as error:
+        is_denied = isinstance(error, PermissionDeniedError)
+        exit_code = ExitCode.PERMISSION_DENIED if is_denied else ExitCode.UNREACHABLE
+        raise CommandError(f"{get_server_address(url)}: {error}", exit_code) from None
