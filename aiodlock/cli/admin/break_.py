@@ -58,7 +58,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         help="break only the lease with this fencing token, as printed by `aiodlock show`",
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
-    add_common_options(parser)
+    add_common_options(parser, takes_name=True)
     parser.set_defaults(run=_run)
 
 

@@ -146,7 +146,7 @@ async def open_admin_client(
 
 async def fetch_full_report(args: argparse.Namespace) -> LockReport:
     """Return the state of the lock NAME, including the server's grace period."""
-    require_valid_name(args.name)
+    require_valid_name(args)
     async with open_admin_client(args) as admin:
         return replace(await admin.fetch_report(args.name), grace=await admin.fetch_grace())
 

@@ -27,7 +27,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     )
     parser.add_argument("name", metavar="NAME", help="lock name")
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
-    add_common_options(parser)
+    add_common_options(parser, takes_name=True)
     parser.set_defaults(run=_run)
 
 
