@@ -840,7 +840,7 @@ async def test_outage_is_logged_again_after_a_reply_and_a_minute(
         (1100.0, 1050.0, 2),
     ]:
         monkeypatch.setattr(_clock, "now", lambda now=now: now)
-        outage_logger.log("a", since, None)
+        outage_logger.log("a", since, None, is_connect_error=False)
         assert len(caplog.messages) == expected_count
 
 

@@ -172,7 +172,8 @@ class EtcdGateway:
 
         The check sends one extra request each time the client switches to another etcd server.
         """
-        if not self._should_check_version or self._checked_member == self._members.current:
+        is_due = self._should_check_version and self._checked_member != self._members.current
+        if not is_due:
             return
         async with self._send_with_failover("/version") as response:
             version = extract_server_version((await response.read()).decode(errors="replace"))
