@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from . import tokens
-from .backend import (
-    NOT_A_LOCK,
-    Backend,
-    SupportsResultCache,
-    make_wrong_type_error,
-    translate_errors,
-)
+from .backend import NOT_A_LOCK, SupportsResultCache, make_wrong_type_error, translate_errors
 from .errors import WrongLockTypeError
 from .records import HolderRecord, LockSnapshot, ResultRecord
 from .runtime import ClientRuntime
@@ -138,8 +132,8 @@ class LockInspector:
         # delayed request could end a later cooldown by mistake.
         is_cooldown = tokens.is_cooldown(current_value)
         token = current_value if is_cooldown else tokens.identify_owner(current_value)
-        with self._use_backend() as backend:
-            released = await backend.force_release(
+        with self._translate_errors():
+            released = await self._get_or_create_runtime().backend.force_release(
                 self._name, token, is_shared=self._is_shared, timeout=self._timeout
             )
         # If the first attempt removed the lease but its response was lost, the retry finds nothing
@@ -149,8 +143,9 @@ class LockInspector:
 
     async def discard_result(self, result: ResultRecord) -> None:
         """Delete a result that `LockClient.once` cached, unless a newer one has replaced it."""
-        with self._use_backend() as backend:
-            assert isinstance(backend, SupportsResultCache)
+        backend = self._get_or_create_runtime().backend
+        assert isinstance(backend, SupportsResultCache)
+        with self._translate_errors():
             await backend.discard_result(self._name, result.fencing_token, timeout=self._timeout)
 
     async def discard_result_cached_by(
@@ -163,9 +158,10 @@ class LockInspector:
         after removing the holders.
         """
         fencing_tokens = {record.fencing_token for record in holders if record.access is None}
-        with self._use_backend() as backend:
-            if not fencing_tokens or not isinstance(backend, SupportsResultCache):
-                return None
+        backend = self._get_or_create_runtime().backend
+        if not fencing_tokens or not isinstance(backend, SupportsResultCache):
+            return None
+        with self._translate_errors():
             result = (await backend.inspect(self._name, timeout=self._timeout)).result
         if result is None or result.fencing_token not in fencing_tokens:
             return None
@@ -174,7 +170,8 @@ class LockInspector:
 
     async def fetch_snapshot(self) -> LockSnapshot:
         """Return the state of the lock, including the owner tokens that `inspect` omits."""
-        with self._use_backend() as backend:
+        backend = self._get_or_create_runtime().backend
+        with self._translate_errors():
             snapshot = await backend.inspect(self._name, timeout=self._timeout)
             if snapshot.foreign_type or any(
                 (record.access is not None) != self._is_shared for record in snapshot.holders
@@ -184,11 +181,8 @@ class LockInspector:
                 raise snapshot.undecided
         return snapshot
 
-    @contextmanager
-    def _use_backend(self) -> Iterator[Backend]:
-        """Yield the client's backend, and convert its errors to public ones."""
-        with translate_errors(f"Request for lock {self._name!r} failed", name=self._name):
-            yield self._get_or_create_runtime().backend
+    def _translate_errors(self) -> AbstractContextManager[None]:
+        return translate_errors(f"Request for lock {self._name!r} failed", name=self._name)
 
 
 def _make_lock_info(snapshot: LockSnapshot) -> LockInfo:
