@@ -7,6 +7,15 @@ as `LockTimeoutError` and `Backoff`, from `aiodlock`.
 
 from ._client import LockClient, LockOptions
 from ._fence import SqlFence
-from ._lock import Lease, Lock
+from ._lock import Lease, Lock, MultiLease, MultiLock, Semaphore
 
-__all__ = ["Lease", "Lock", "LockClient", "LockOptions", "SqlFence"]
+__all__ = [
+    "Lease",
+    "Lock",
+    "LockClient",
+    "LockOptions",
+    "MultiLease",
+    "MultiLock",
+    "Semaphore",
+    "SqlFence",
+]

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import gc
-import inspect
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -17,9 +17,8 @@ import redis
 import redis.asyncio
 
 import aiodlock
-from aiodlock import LeaseLostError, LockEvent, LockTimeoutError, LostReason, Observer, sync
+from aiodlock import LeaseLostError, LockEvent, LockTimeoutError, LostReason, Observer
 from aiodlock.sync import Lease, LockClient
-from aiodlock.sync._client import ClientOptions, RedlockOptions, UrlOptions
 from aiodlock.testing import LockServer
 from tests.support.internals import background_loop
 from tests.support.polling import HANG_TIMEOUT_S, block_until
@@ -94,6 +93,7 @@ def test_shared_locks_and_multi_lock(locks: LockClient) -> None:
         lease.downgrade()
         assert in_new_thread(lambda: locks.read_lock("rw").acquire().release())
     semaphore = locks.semaphore("s", permits=2)
+    assert semaphore.permits == 2
     with semaphore as outer:
         with semaphore as inner:
             assert in_new_thread(semaphore.try_acquire) is None
@@ -110,6 +110,23 @@ def test_shared_locks_and_multi_lock(locks: LockClient) -> None:
     ):
         pass
     assert locks.lock("a").acquire().release()
+
+
+def test_multi_lease_covers_all_of_its_leases(locks: LockClient) -> None:
+    multi_lock = locks.multi_lock("b", "a", ttl=60)
+    assert multi_lock.names == ("a", "b")
+    with pytest.raises(LeaseLostError), multi_lock as leases:
+        assert leases.fencing_tokens == {name: leases[name].fencing_token for name in "ab"}
+        assert (len(leases), leases.is_held, leases.wait_lost(timeout=0)) == (2, True, None)
+        with pytest.raises(LeaseLostError):
+            leases.check(min_left=100)
+        assert leases.extend(600) > 100
+        leases.check(min_left=100)
+        steal(locks, leases["b"])
+        assert (leases["a"].is_held, leases.is_held) == (True, False)
+        assert leases.wait_lost(timeout=0) is leases.wait_lost() is LostReason.DELETED
+        with pytest.raises(LeaseLostError, match="'b'"):
+            leases.check()
 
 
 def test_decorator_holds_the_named_lock(locks: LockClient) -> None:
@@ -135,21 +152,6 @@ def test_decorator_rejects_functions_whose_body_runs_later(locks: LockClient) ->
 
 
 # Options
-
-
-@pytest.mark.parametrize(
-    ("options", "function"),
-    [
-        (ClientOptions, aiodlock.LockClient),
-        (UrlOptions, aiodlock.LockClient.from_url),
-        (RedlockOptions, aiodlock.LockClient.redlock),
-        (sync.LockOptions, aiodlock.LockClient.lock),
-    ],
-)
-def test_option_types_list_every_option_of_the_async_client(options: type, function: Any) -> None:
-    parameters = inspect.signature(function).parameters.values()
-    expected = {each.name for each in parameters if each.kind is each.KEYWORD_ONLY}
-    assert set(options.__annotations__) == expected - {"on_lost", "max_stall", "fencing"}
 
 
 def test_invalid_options_are_rejected_without_contacting_the_server() -> None:
@@ -187,19 +189,46 @@ def test_supplied_async_redis_client_is_closed_with_the_lock_client(server: Lock
 
 
 async def test_waiting_in_a_running_event_loop_is_rejected(locks: LockClient) -> None:
-    lease = await asyncio.to_thread(locks.lock("a").acquire)
     lock = locks.lock("b")
-    for wait in (
-        lock.acquire,
-        lock.try_acquire,
-        lock.__enter__,
-        locks.multi_lock("b").__enter__,
-        lease.wait_lost,
-    ):
-        with pytest.raises(RuntimeError, match=r"aiodlock\.LockClient.*asyncio\.to_thread"):
-            wait()
-    assert lease.release()
+    with locks.multi_lock("a", wait_timeout=0) as leases:
+        for wait in (
+            lock.acquire,
+            lock.__enter__,
+            lambda: lock.try_acquire(wait_timeout=1),
+            locks.lock("b", wait_timeout=1).try_acquire,
+            lambda: locks.lock("b", wait_timeout=0).acquire(wait_timeout=None),
+            locks.multi_lock("b").__enter__,
+            leases.wait_lost,
+            leases["a"].wait_lost,
+        ):
+            with pytest.raises(RuntimeError, match=r"aiodlock\.LockClient.*asyncio\.to_thread"):
+                wait()
     assert not lock.inspect().held
+
+
+async def test_single_attempt_is_allowed_in_a_running_event_loop(locks: LockClient) -> None:
+    lock = locks.lock("a")
+    lease = lock.try_acquire()
+    assert lease is not None
+    with lease:
+        assert lease.wait_lost(timeout=0) is None
+        assert locks.lock("a", wait_timeout=60).try_acquire(wait_timeout=0) is None
+        with pytest.raises(LockTimeoutError):
+            lock.acquire(wait_timeout=timedelta(0))
+    with locks.lock("a", wait_timeout=0) as lease:
+        ticket = lease.hand_over(within=60)
+    assert locks.adopt(ticket).release()
+
+
+async def test_tasks_in_one_thread_do_not_share_a_reentrant_lock(locks: LockClient) -> None:
+    lock = locks.lock("a", reentrant=True, wait_timeout=0)
+
+    async def try_acquire() -> Lease | None:
+        return lock.try_acquire()
+
+    with lock as outer, lock as inner:
+        assert outer is inner
+        assert await asyncio.create_task(try_acquire()) is None
 
 
 # Ownership

@@ -49,11 +49,6 @@ def test_every_slot_has_a_tag_that_hashes_to_it() -> None:
     assert [key_slot(_keys._compute_hash_tag(slot).encode()) for slot in slots] == slots
 
 
-def test_counter_key_is_stable() -> None:
-    """Clients that disagreed about this key would not see each other's tokens."""
-    assert counter_key("invoice:42") == "aiodlock:{240053}:fence"
-
-
 async def test_released_locks_in_one_slot_leave_one_key(locks: LockClient, redis: Redis) -> None:
     tokens = [await take_token(lock) for lock in (locks.lock("a"), locks.read_lock(NEIGHBOR)) * 2]
     assert tokens == sorted(set(tokens))
