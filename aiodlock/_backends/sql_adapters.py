@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Coroutine, Sequence
+from contextlib import closing
 from typing import Any, Final, Protocol, TypeVar
 
 from .._core.validation import describe_value
@@ -47,43 +48,46 @@ async def create_sql_adapter(connection: object) -> SqlAdapter:
     """
     if isinstance(connection, BlockingAdapter | RecordedStatement):
         return connection
-    if _is_driver_instance(
-        connection, "sqlalchemy.ext.asyncio", "AsyncSession", "async_scoped_session"
+    if _is_instance(
+        connection,
+        "sqlalchemy.ext.asyncio.AsyncSession",
+        "sqlalchemy.ext.asyncio.async_scoped_session",
     ):
         connection = await connection.connection()  # type: ignore[attr-defined]
-    if _is_driver_instance(connection, "sqlalchemy.ext.asyncio", "AsyncConnection"):
+    if _is_instance(connection, "sqlalchemy.ext.asyncio.AsyncConnection"):
         return await _SqlAlchemyAdapter.from_connection(connection)
     return _create_driver_adapter(connection)
 
 
 def _create_driver_adapter(connection: object) -> SqlAdapter:
-    if _is_driver_instance(connection, "asyncpg", "Connection"):
+    if _is_instance(connection, "asyncpg.Connection", "asyncpg.pool.PoolConnectionProxy"):
         return _AsyncpgAdapter(connection)
-    if _is_driver_instance(connection, "asyncpg.pool", "PoolConnectionProxy"):
-        return _AsyncpgAdapter(connection)
-    if _is_driver_instance(connection, "psycopg", "AsyncConnection"):
+    if _is_instance(connection, "psycopg.AsyncConnection"):
         return _PsycopgAdapter(connection)
-    if _is_driver_instance(connection, "aiosqlite", "Connection"):
+    if _is_instance(connection, "aiosqlite.Connection"):
         return _AiosqliteAdapter(connection)
-    if _is_driver_instance(connection, "sqlite3", "Connection"):
+    if _is_instance(connection, "sqlite3.Connection"):
         return _SqliteAdapter(connection)
     raise TypeError(f"{_SUPPORTED_CONNECTIONS}; got {describe_value(connection)}")
 
 
-def _is_driver_instance(connection: object, module_name: str, *class_names: str) -> bool:
-    module = sys.modules.get(module_name)
-    classes = tuple(getattr(module, name) for name in class_names if hasattr(module, name))
+def _is_instance(connection: object, *class_paths: str) -> bool:
+    """Like `isinstance()`, but takes qualified names. Ignores modules that are not imported."""
+    paths = (path.rpartition(".") for path in class_paths)
+    classes = tuple(getattr(sys.modules.get(module), name, ()) for module, _, name in paths)
     # Monitoring tools often wrap a connection in a proxy whose `__class__` attribute returns the
     # connection's class. asyncpg customizes `isinstance()` in a way that rejects these proxies, so
     # check `__class__` directly.
     return issubclass(connection.__class__, classes)
 
 
-class _AsyncpgAdapter:
-    placeholders = ("$1", "$2", "$3")
-
+class _DriverAdapter:
     def __init__(self, connection: Any) -> None:
         self._connection = connection
+
+
+class _AsyncpgAdapter(_DriverAdapter):
+    placeholders = ("$1", "$2", "$3")
 
     def will_use_transaction(self) -> bool:
         return self.in_transaction()
@@ -96,11 +100,8 @@ class _AsyncpgAdapter:
         return row
 
 
-class _PsycopgAdapter:
+class _PsycopgAdapter(_DriverAdapter):
     placeholders = ("%s", "%s", "%s")
-
-    def __init__(self, connection: Any) -> None:
-        self._connection = connection
 
     def will_use_transaction(self) -> bool:
         return self.in_transaction() or not self._connection.autocommit
@@ -122,35 +123,27 @@ class _PsycopgAdapter:
             return await cursor.fetchone() if parameters else None
 
 
-class _SqliteAdapter:
+class _SqliteAdapter(_DriverAdapter):
     """The adapter for sqlite3. Its methods block the event loop, as sqlite3 is synchronous."""
 
     placeholders = ("?", "?", "?")
-
-    def __init__(self, connection: Any) -> None:
-        self._connection = connection
 
     def will_use_transaction(self) -> bool:
         # By default, sqlite3 begins a transaction before the first write. Setting
         # `isolation_level=None` or `autocommit=True` turns that off. The `autocommit` attribute
         # does not exist before Python 3.12, or in aiosqlite.
-        begins_implicitly = self._connection.isolation_level is not None
-        begins_implicitly = (
-            begins_implicitly and getattr(self._connection, "autocommit", None) is not True
-        )
+        autocommits = getattr(self._connection, "autocommit", None) is True
+        begins_implicitly = self._connection.isolation_level is not None and not autocommits
         return self.in_transaction() or begins_implicitly
 
     def in_transaction(self) -> bool:
         return bool(self._connection.in_transaction)
 
     async def fetch_one(self, statement: str, parameters: tuple[Any, ...]) -> Row:
-        cursor = self._connection.cursor()
-        cursor.row_factory = None  # Bypass the user's row factory.
-        try:
+        with closing(self._connection.cursor()) as cursor:
+            cursor.row_factory = None  # Bypass the user's row factory.
             row: Row = cursor.execute(statement, parameters).fetchone()
             return row
-        finally:
-            cursor.close()
 
 
 class _AiosqliteAdapter(_SqliteAdapter):
@@ -165,11 +158,13 @@ class _AiosqliteAdapter(_SqliteAdapter):
 class _SqlAlchemyAdapter:
     """Runs statements on a SQLAlchemy connection, in the transaction that SQLAlchemy manages."""
 
-    def __init__(self, connection: Any, driver: SqlAdapter, *, autocommits: bool) -> None:
-        self.placeholders = driver.placeholders
+    def __init__(self, connection: Any, raw: Any) -> None:
         self._connection = connection
-        self._driver = driver
-        self._autocommits = autocommits
+        self._driver = _create_driver_adapter(raw.driver_connection)
+        self.placeholders = self._driver.placeholders
+        # With asyncpg, SQLAlchemy does not send BEGIN until the first statement. Before that, the
+        # `autocommit` setting is the only way to tell whether a transaction will be started.
+        self._autocommits = getattr(raw.dbapi_connection, "autocommit", False) is True
 
     @classmethod
     async def from_connection(cls, connection: Any) -> SqlAdapter:
@@ -177,13 +172,7 @@ class _SqlAlchemyAdapter:
             # SQLAlchemy normally begins a transaction on the first statement. Begin it now, because
             # `SqlFence` checks for a transaction before it runs any statement.
             await connection.begin()
-        raw = await connection.get_raw_connection()
-        # With asyncpg, SQLAlchemy does not send BEGIN until the first statement. Before that, the
-        # `autocommit` setting is the only way to tell whether a transaction will be started.
-        autocommits = getattr(raw.dbapi_connection, "autocommit", False) is True
-        return cls(
-            connection, _create_driver_adapter(raw.driver_connection), autocommits=autocommits
-        )
+        return cls(connection, await connection.get_raw_connection())
 
     def will_use_transaction(self) -> bool:
         if isinstance(self._driver, _AsyncpgAdapter):
@@ -207,20 +196,22 @@ def create_blocking_sql_adapter(connection: Any) -> BlockingAdapter:
 
     SQLAlchemy sessions and Django connections connect lazily, so this may open a connection.
     """
-    if _is_driver_instance(connection, "sqlalchemy.orm", "Session", "scoped_session"):
+    if _is_instance(connection, "sqlalchemy.orm.Session", "sqlalchemy.orm.scoped_session"):
         connection = connection.connection()
-    if _is_driver_instance(connection, "sqlalchemy.engine", "Connection"):
+    if _is_instance(connection, "sqlalchemy.engine.Connection"):
         return _BlockingSqlAlchemyAdapter(connection, connection.connection.driver_connection)
-    if _is_driver_instance(
-        connection, "django.utils.connection", "ConnectionProxy"
-    ) or _is_driver_instance(connection, "django.db.backends.base.base", "BaseDatabaseWrapper"):
+    if _is_instance(
+        connection,
+        "django.utils.connection.ConnectionProxy",
+        "django.db.backends.base.base.BaseDatabaseWrapper",
+    ):
         connection.ensure_connection()
         return _DjangoAdapter(connection, connection.connection)
-    if _is_driver_instance(connection, "psycopg", "Connection"):
+    if _is_instance(connection, "psycopg.Connection"):
         return _BlockingPsycopgAdapter(connection, connection)
-    if _is_driver_instance(connection, "psycopg2.extensions", "connection"):
+    if _is_instance(connection, "psycopg2.extensions.connection"):
         return _Psycopg2Adapter(connection, connection)
-    return _BlockingSqliteAdapter(connection, connection)
+    return BlockingAdapter(connection, connection)
 
 
 def run_without_suspending(coroutine: Coroutine[Any, Any, _T]) -> _T:
@@ -244,10 +235,10 @@ class BlockingAdapter:
     def __init__(self, connection: Any, driver_connection: object) -> None:
         self._connection = connection
         self._driver: SqlAdapter
-        if _is_driver_instance(driver_connection, "sqlite3", "Connection"):
+        if _is_instance(driver_connection, "sqlite3.Connection"):
             self._driver = _SqliteAdapter(driver_connection)
-        elif _is_driver_instance(driver_connection, "psycopg", "Connection") or _is_driver_instance(
-            driver_connection, "psycopg2.extensions", "connection"
+        elif _is_instance(
+            driver_connection, "psycopg.Connection", "psycopg2.extensions.connection"
         ):
             # `_PsycopgAdapter` is meant for async connections, but this class uses it only to read
             # the transaction status. That also works on blocking psycopg 2 and 3 connections.
@@ -267,11 +258,7 @@ class BlockingAdapter:
         return self._driver.in_transaction()
 
     async def fetch_one(self, statement: str, parameters: tuple[Any, ...]) -> Row:
-        raise NotImplementedError
-
-
-class _BlockingSqliteAdapter(BlockingAdapter):
-    async def fetch_one(self, statement: str, parameters: tuple[Any, ...]) -> Row:
+        """Run the statement on sqlite3. Subclasses support the other kinds of connection."""
         return await self._driver.fetch_one(statement, parameters)
 
 
@@ -355,7 +342,5 @@ class RecordedStatement:
 
 
 def _is_database_error(error: Exception) -> bool:
-    return _is_driver_instance(error, "sqlalchemy.exc", "DBAPIError") or any(
-        _is_driver_instance(error, module, "Error")
-        for module in ("psycopg", "psycopg2", "django.db")
-    )
+    drivers = ("psycopg.Error", "psycopg2.Error")
+    return _is_instance(error, *drivers, "sqlalchemy.exc.DBAPIError", "django.db.Error")

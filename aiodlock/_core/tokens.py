@@ -78,10 +78,6 @@ class LockValue(NamedTuple):
     fencing_token: int
     holder: str
 
-    @property
-    def client_id(self) -> str:
-        return self.holder.partition(":")[2]
-
 
 def parse_lock_value(text: str) -> LockValue | None:
     """Parse a stored value. Return None if it was not written by aiodlock."""
@@ -187,6 +183,12 @@ def format_lock_value(owner_token: str, fencing_token: int) -> str:
 def parse_owner_token(value: str) -> str:
     """Return the owner token in a `<owner token>/<fencing token>` value, without validating it."""
     return value.partition("/")[0]
+
+
+def identify_owner(value: str) -> str:
+    """Return the owner token in a lease's value, or the whole value if another library wrote it."""
+    parsed = parse_lock_value(value)
+    return parsed.owner_token if parsed else value
 
 
 def parse_fencing_token(value: str) -> int:

@@ -22,7 +22,7 @@ from aiodlock import (
 from aiodlock._backends import get_server_address, is_redis_url
 from aiodlock._backends.urls import normalize_url
 from aiodlock._core.backend import Backend
-from aiodlock.cli.errors import CommandError, ExitCode
+from aiodlock.cli.errors import CommandError, ExitCode, UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -149,22 +149,18 @@ def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379
     if not urls:
         # There is deliberately no default URL. If the default were localhost, a machine on which
         # AIODLOCK_URL is not set would silently use a different lock server than the others.
-        raise CommandError(
-            f"no server URL: pass --url {example} or set AIODLOCK_URL",
-            ExitCode.USAGE,
-        )
+        raise UsageError(f"no server URL: pass --url {example} or set AIODLOCK_URL")
     try:
         urls = [normalize_url(url) for url in urls]
         for index, url in enumerate(urls):
             _validate_url(url, may_be_password=index > 0 and not args.url)
     except (RuntimeError, ValueError) as error:
         source = "--url" if args.url else _URL_ENV_VAR
-        raise CommandError(f"{source}: {error}", ExitCode.USAGE) from None
+        raise UsageError(f"{source}: {error}") from None
     if len(urls) > 1 and not all(map(is_redis_url, urls)):
-        raise CommandError(
+        raise UsageError(
             "multiple URLs are supported only for a quorum (Redlock) of Redis or Valkey servers;"
-            " for other backends, pass a single URL",
-            ExitCode.USAGE,
+            " for other backends, pass a single URL"
         )
     return urls
 
@@ -179,12 +175,11 @@ def create_client_from_args(
     """
     urls = get_urls(args)
     if len(urls) == 2:
-        raise CommandError(
-            "cannot use 2 URLs: pass 1 URL for a single server, or 3 or more for a quorum",
-            ExitCode.USAGE,
+        raise UsageError(
+            "cannot use 2 URLs: pass 1 URL for a single server, or 3 or more for a quorum"
         )
     if len(urls) > 1 and failover_grace is not None:
-        raise CommandError("--failover-grace is not supported with Redlock", ExitCode.USAGE)
+        raise UsageError("--failover-grace is not supported with Redlock")
     options = {"prefix": args.prefix, "plain_keys": args.plain_keys}
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -194,7 +189,7 @@ def create_client_from_args(
             else:
                 client = LockClient.redlock(urls, **options)
         except (TypeError, ValueError) as error:
-            raise CommandError(str(error), ExitCode.USAGE) from None
+            raise UsageError(str(error)) from None
     for warning in caught:
         log.warning("%s", warning.message)
     return client
@@ -205,7 +200,7 @@ def get_backend(locks: LockClient) -> Backend:
     return locks._get_or_create_runtime().backend  # noqa: SLF001
 
 
-def check_not_held_by_parent_run(name: str, holders: Iterable[str | None]) -> None:
+def check_not_held_by_parent_run(name: str, holders: Iterable[str]) -> None:
     """Raise an error if this process was started by an `aiodlock run` that holds the lock.
 
     `aiodlock run` passes its holder ID to its child processes in an environment variable. This
@@ -216,10 +211,9 @@ def check_not_held_by_parent_run(name: str, holders: Iterable[str | None]) -> No
         CommandError: A parent `aiodlock run` process holds the lock, so waiting would deadlock.
     """
     if not set(os.environ.get(HOLDERS_ENV_VAR, "").split()).isdisjoint(holders):
-        raise CommandError(
+        raise UsageError(
             f"lock {name!r} is already held by an enclosing `aiodlock run`, so waiting for it"
-            " would deadlock; remove one of the nested `aiodlock run` commands",
-            ExitCode.USAGE,
+            " would deadlock; remove one of the nested `aiodlock run` commands"
         )
 
 

@@ -10,8 +10,7 @@ from typing import Any, Final, cast
 
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.client import Pipeline
-
-from aiodlock._core.errors import StaleFenceError
+from redis.exceptions import ConnectionError as RedisConnectionError
 
 from .._backends.redis.compat import (
     FENCE_INTERNALS,
@@ -19,13 +18,12 @@ from .._backends.redis.compat import (
     check_redis_py_internals,
     check_resp3_support,
 )
-from .._backends.redis.connection.protocol import wrap_as_redis_error
+from .._backends.redis.connection.protocol import CLIENT_ERRORS, describe_error
 from .._backends.redis.connection.sentinel import uses_sentinel
-from .._core.validation import describe_value, validate_ttl
-from ._grant import Grant, HasFencingToken, to_grant, validate_name
+from .._core.validation import describe_value, validate_prefix, validate_ttl
+from ._grant import Grant, HasFencingToken, make_stale_fence_error, to_grant, validate_name
 from ._sentinel import execute_on_primary
 
-_MAX_PREFIX_BYTES: Final = 128
 # Lua's unpack() fails at about 8000 arguments, so this limit leaves a wide safety margin.
 _MAX_COMMAND_ARGS: Final = 1000
 _ESCAPES: Final = str.maketrans({"{": "%7B", "}": "%7D", "%": "%25"})
@@ -64,15 +62,8 @@ class RedisFence:
         if uses_sentinel(redis):
             check_redis_py_internals(FENCE_INTERNALS)
             check_client_internals(redis)
-        if not isinstance(prefix, str):
-            raise TypeError(f"'prefix' must be a str; got {describe_value(prefix)}")
-        if len(prefix.encode()) > _MAX_PREFIX_BYTES or set("{}") & set(prefix):
-            raise ValueError(
-                f"'prefix' must be at most {_MAX_PREFIX_BYTES} UTF-8 bytes and must not contain "
-                f"braces; got {describe_value(prefix)}"
-            )
         self._redis = redis
-        self._prefix = prefix
+        self._prefix = validate_prefix(prefix)
 
     def key(self, name: str) -> str:
         """Return the key of the fence for the lock `name`. Does not contact the server.
@@ -112,7 +103,7 @@ class RedisFence:
             _CLAIM_SCRIPT, self.key(grant.name), grant.fencing_token, _generate_request_id()
         )
         if stored is not None:
-            raise _make_stale_fence_error(grant, stored)
+            raise make_stale_fence_error(grant, stored)
 
     async def write(self, lease: HasFencingToken, *commands: Sequence[CommandArg]) -> list[Any]:
         """Run `commands` only if the fence still contains the lease's fencing token.
@@ -191,7 +182,7 @@ class RedisFence:
             raise reply
         succeeded, payload = reply
         if not succeeded:
-            raise _make_stale_fence_error(to_grant(lease), payload)
+            raise make_stale_fence_error(to_grant(lease), payload)
         return list(payload)
 
     async def claim_once(self, name: str, *, ttl: float | timedelta | None = None) -> bool:
@@ -217,17 +208,20 @@ class RedisFence:
             redis.RedisError: The server did not respond, or returned an error.
         """
         key = f"{self._prefix}once:{{{validate_name(name).translate(_ESCAPES)}}}"
-        return bool(
-            await self._run_script(_CLAIM_ONCE_SCRIPT, key, _generate_request_id(), _to_ttl_ms(ttl))
-        )
+        ttl_ms = 0 if ttl is None else round(validate_ttl("ttl", ttl) * 1000)  # 0 is no expiry.
+        return bool(await self._run_script(_CLAIM_ONCE_SCRIPT, key, _generate_request_id(), ttl_ms))
 
     async def _run_script(self, script: str, key: str, *arguments: CommandArg) -> Any:
         # The scripts are short, so send their text with EVAL. EVALSHA would need a fallback for a
         # server that has not cached the script.
-        with wrap_as_redis_error():
+        try:
             if uses_sentinel(self._redis):
                 return await execute_on_primary(self._redis, "EVAL", script, 1, key, *arguments)
             return await self._redis.eval(script, 1, key, *cast(Any, arguments))
+        except CLIENT_ERRORS:
+            raise
+        except Exception as error:  # From the user's code, such as a credential provider.
+            raise RedisConnectionError(describe_error(error)) from error
 
 
 def _read_script_file(name: str) -> str:
@@ -243,34 +237,16 @@ def _generate_request_id() -> str:
     return secrets.token_hex(8)
 
 
-def _make_stale_fence_error(grant: Grant, stored: str | bytes | None) -> StaleFenceError:
-    return StaleFenceError(
-        name=grant.name,
-        fencing_token=grant.fencing_token,
-        stored_token=None if stored is None else int(stored),
-    )
-
-
 def _build_write_args(grant: Grant, commands: Sequence[Sequence[CommandArg]]) -> list[CommandArg]:
     """Build the arguments for `write.lua`."""
-    arguments = (
-        argument for command in commands for argument in (len(_validate_command(command)), *command)
-    )
-    return [grant.fencing_token, *arguments]
-
-
-def _validate_command(command: Sequence[CommandArg]) -> Sequence[CommandArg]:
-    if not isinstance(command, list | tuple):
-        raise TypeError(f"Each command must be a list or tuple; got {describe_value(command)}")
-    if not 0 < len(command) <= _MAX_COMMAND_ARGS:
-        raise ValueError(
-            f"Each command must have between 1 and {_MAX_COMMAND_ARGS} elements (the Redis command "
-            f"name and its arguments); got {len(command)}"
-        )
-    return command
-
-
-def _to_ttl_ms(ttl: float | timedelta | None) -> int:
-    if ttl is None:
-        return 0
-    return round(validate_ttl("ttl", ttl) * 1000)
+    arguments: list[CommandArg] = [grant.fencing_token]
+    for command in commands:
+        if not isinstance(command, list | tuple):
+            raise TypeError(f"Each command must be a list or tuple; got {describe_value(command)}")
+        if not 0 < len(command) <= _MAX_COMMAND_ARGS:
+            raise ValueError(
+                f"Each command must have between 1 and {_MAX_COMMAND_ARGS} elements (the Redis "
+                f"command name and its arguments); got {len(command)}"
+            )
+        arguments += (len(command), *command)
+    return arguments

@@ -8,10 +8,9 @@ from typing import Any, Final
 
 from aiodlock._backends.postgres import build_other_roles_sql
 from aiodlock._backends.sql_adapters import Row, SqlAdapter, create_sql_adapter
-from aiodlock._core.errors import StaleFenceError
 from aiodlock._core.validation import describe_value
 
-from ._grant import Grant, HasFencingToken, to_grant, validate_name
+from ._grant import Grant, HasFencingToken, make_stale_fence_error, to_grant, validate_name
 
 _log = logging.getLogger("aiodlock")
 
@@ -149,8 +148,7 @@ class SqlFence:
             Martin Kleppmann, "How to do distributed locking" (2016), describes fencing tokens.
             aiodlock adds the step of storing the token before the first read.
         """
-        grant = to_grant(lease)
-        await self._execute_or_raise_stale(connection, _CLAIM_SQL, grant)
+        await self._execute_or_raise_stale(connection, _CLAIM_SQL, to_grant(lease))
 
     async def check(self, connection: object, lease: HasFencingToken) -> None:
         """Check that the lease's fencing token is still stored, and lock the row that stores it.
@@ -173,8 +171,7 @@ class SqlFence:
             Exception: Errors from the database driver propagate. See `claim` for how to handle
                 serialization errors.
         """
-        grant = to_grant(lease)
-        await self._execute_or_raise_stale(connection, _CHECK_SQL, grant)
+        await self._execute_or_raise_stale(connection, _CHECK_SQL, to_grant(lease))
 
     async def claim_once(self, connection: object, name: str) -> bool:
         """Claim an idempotency key, such as a task ID, so that the task runs only once.
@@ -205,11 +202,7 @@ class SqlFence:
         adapter = await self._create_transaction_adapter(connection, grant.name)
         if await self._execute(adapter, statement, grant.name, grant.fencing_token) is None:
             stored = await self._execute(adapter, _SELECT_TOKEN_SQL, grant.name)
-            raise StaleFenceError(
-                name=grant.name,
-                fencing_token=grant.fencing_token,
-                stored_token=None if stored is None else int(stored[0]),
-            )
+            raise make_stale_fence_error(grant, stored[0] if stored else None)
 
     async def _create_transaction_adapter(self, connection: object, name: str) -> SqlAdapter:
         if "\0" in name:  # PostgreSQL's TEXT type cannot store NUL.

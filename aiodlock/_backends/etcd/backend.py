@@ -30,7 +30,6 @@ from ..._core.backend import (
     Refused,
     ReleaseResult,
     SupportsQueue,
-    Waiter,
     has_timed_out,
 )
 from ..._core.errors import LockError, TransientError
@@ -102,6 +101,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
     acquire_limits = AcquireLimits(requests=12, waiters_per_lock=32)
 
     def __init__(self, gateway: EtcdGateway, prefix: str, request_timeout: float) -> None:
+        super().__init__()
         self._gateway = gateway
         self._prefix = prefix
         self._request_timeout = request_timeout
@@ -113,8 +113,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         self._lease_pool = EtcdLeasePool(gateway)
         self._delete_batcher = DeleteBatcher(gateway)
         self._watcher = DeletionWatcher(gateway, prefix, request_timeout)
-        # Each of these three dictionaries has at most one entry per acquiring task.
-        self._waiters: dict[str, Waiter] = {}
+        # Each of these two dictionaries has at most one entry per acquiring task.
         self._names_by_token: dict[str, str] = {}
         self._local_waiters: dict[str, _LocalWaiters] = {}
         self._cleanup = CleanupTasks()
@@ -128,14 +127,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
     def is_connecting(self) -> bool:
         return self._gateway.is_connecting
 
-    def add_waiter(self, token: str, waiter: Waiter) -> None:
-        self._waiters[token] = waiter
-
-    def subscribe(self, token: str, name: str) -> None:
-        """Do nothing, because `acquire()` has already started the etcd watch."""
-
     def remove_waiter(self, token: str) -> None:
-        self._waiters.pop(token, None)
+        super().remove_waiter(token)
         if (name := self._names_by_token.pop(token, None)) is not None:
             contenders = self._local_waiters[name].contenders
             self._watcher.unregister(contenders.pop(token))
@@ -273,17 +266,16 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         cooldown_until: float | None = None,
         retry: bool = True,
     ) -> ReleaseResult:
-        contender = acquisition.get_backend_state()
+        name, contender = acquisition.name, acquisition.get_backend_state()
 
         async def release() -> ReleaseResult:
             async with contender.mutex:
                 released = await contender.release(cooldown_until)
             if released.removed and contender.lease is not None and cooldown_until is not None:
-                revoke = partial(self._revoke_lease, acquisition.name, contender.lease.id)
-                # Schedule the key's deletion for the end of the cooldown. If a deletion is still
-                # scheduled for this lock's previous cooldown, it is obsolete, so cancel it.
-                self._cleanup.cancel(acquisition.name)
-                self._cleanup.schedule(acquisition.name, cooldown_until, revoke)
+                revoke = partial(self._lease_pool.revoke, contender.lease.id)
+                request = partial(self._request, "other", name, revoke, self._request_timeout)
+                # Schedule the key's deletion for the end of the cooldown.
+                self._cleanup.schedule(name, cooldown_until, request)
             return released
 
         async def attempt(timeout: float) -> ReleaseResult:
@@ -293,7 +285,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
                 self._delete_batcher, timeout
             ):
                 return ReleaseResult(True, None, was_retried=False)
-            return await self._request("release", acquisition.name, release, deadline - clock.now())
+            return await self._request("release", name, release, deadline - clock.now())
 
         return await (retry_request(attempt, timeout) if retry else attempt(timeout))
 
@@ -308,11 +300,6 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
                 return await contender.break_lock()
 
         return await retry_request(partial(self._request, "release", name, break_lock), timeout)
-
-    async def _revoke_lease(self, name: str, lease_id: str) -> None:
-        await self._request(
-            "other", name, partial(self._lease_pool.revoke, lease_id), self._request_timeout
-        )
 
     async def inspect(
         self, name: str, *, timeout: float, include_waiters: bool = False

@@ -164,11 +164,9 @@ class EtcdContender:
             and own_entry.revision == self.revision
         ):
             (holder,) = parse_entries(oldest)
-            self.predecessors, self.knows_all_predecessors, self.seen_revision = (
-                predecessors,
-                holder in predecessors,
-                get_revision(response),
-            )
+            self.predecessors = predecessors
+            self.knows_all_predecessors = holder in predecessors
+            self.seen_revision = get_revision(response)
             self._listed_at = clock.now()
             if predecessors:
                 return QueueStatus(holder, int(oldest["count"]) - 1)
@@ -387,9 +385,8 @@ class EtcdContender:
         This does not use a transaction, because etcd may reject transactions when its storage quota
         is exceeded.
         """
-        return (
-            int((await self._gateway.request("kv/deleterange", {"key": key})).get("deleted", 0)) > 0
-        )
+        response = await self._gateway.request("kv/deleterange", {"key": key})
+        return int(response.get("deleted", 0)) > 0
 
     async def _fetch_other_holder(self) -> str | None:
         oldest = parse_entries(await self._gateway.request("kv/range", self._holder_query))

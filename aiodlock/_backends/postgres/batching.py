@@ -111,11 +111,9 @@ class RequestBatcher:
 
     async def execute(self, calls: Sequence[ProcedureCall], timeout: float) -> list[CallResult]:
         """Return each call's reply or error, waiting at most `timeout` seconds in total."""
-        loop, connection, reply_count = (
-            asyncio.get_running_loop(),
-            self._connection,
-            self._reply_count,
-        )
+        loop = asyncio.get_running_loop()
+        connection = self._connection
+        reply_count = self._reply_count
         deadline = loop.time() + timeout
         timer: asyncio.TimerHandle
 
@@ -217,9 +215,8 @@ class RequestBatcher:
         for call, reply in zip(batch, replies, strict=True):
             if reply == ["blocked"]:
                 call.on_skipped()
-                (self._holder_calls if call.operation == "extend" else self._other_calls).append(
-                    call
-                )
+                queue = self._holder_calls if call.operation == "extend" else self._other_calls
+                queue.append(call)
                 continue
             call.on_reply(["cached", results[call.key]] if reply == ["cached"] else reply)
             if not self.is_subscribed and len(reply) > 2:

@@ -82,6 +82,11 @@ class AcquisitionState:
         self.packed_args = packed_args
         self.pending_connection_ids: list[int] = []
 
+    def needs_tombstone(self, connection_id: int) -> bool:
+        """Return whether a release on this connection could overtake an acquire request."""
+        pending_ids = self.pending_connection_ids
+        return bool(pending_ids) and any(pending_id != connection_id for pending_id in pending_ids)
+
 
 def noop(*_: object) -> None:
     """Ignore all arguments. Used as a default callback."""
@@ -146,6 +151,7 @@ class AcquireCall(ScriptCall):
     have an unanswered request, so that the release can tell whether a tombstone is needed.
     """
 
+    script = ACQUIRE
     acquires_lock = True
 
     def __init__(
@@ -156,7 +162,8 @@ class AcquireCall(ScriptCall):
         waiter_ttl_ms: int,
     ) -> None:
         self._state = state = context.get_or_create_state(acquisition)
-        self.script = SHARED_ACQUIRE if acquisition.is_shared else ACQUIRE
+        if acquisition.is_shared:
+            self.script = SHARED_ACQUIRE
         self.name, self.key = acquisition.name, state.keys.lock
         self._packed_args = (
             state.packed_args + _pack_ttls(ttl_ms, waiter_ttl_ms) + context.packed_channel_prefix
@@ -236,15 +243,8 @@ class ReleaseCall(ScriptCall):
         self._context = context
 
     def encode_args(self, connection_id: int) -> tuple[int, bytes]:
-        pending_ids = self._state.pending_connection_ids
-        leaves_tombstone = bool(pending_ids) and any(
-            pending_id != connection_id for pending_id in pending_ids
-        )
-        packed = (
-            self._state.packed_args
-            + _PACKED_FLAGS[leaves_tombstone]
-            + self._context.packed_identity
-        )
+        tombstone_flag = _PACKED_FLAGS[self._state.needs_tombstone(connection_id)]
+        packed = self._state.packed_args + tombstone_flag + self._context.packed_identity
         return _BASE_ARG_COUNT + self.acquisition.is_shared, packed
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
@@ -315,10 +315,8 @@ class ReleaseWithCooldownCall(ReleaseCall):
         self._leaves_tombstone = True
 
     def encode_args(self, connection_id: int) -> tuple[int, bytes]:
-        pending_ids, keys = self._state.pending_connection_ids, [self.key]
-        if self._leaves_tombstone and any(
-            pending_id != connection_id for pending_id in pending_ids
-        ):
+        keys = [self.key]
+        if self._leaves_tombstone and self._state.needs_tombstone(connection_id):
             keys.append(self._state.keys.alive)
         remaining_ms = max(1, clock.to_milliseconds(self._cooldown_until - clock.now()))
         token = self.acquisition.token
@@ -332,18 +330,18 @@ class ReleaseWithCooldownCall(ReleaseCall):
         return self
 
 
-def get_release_call_factory(
-    *, is_shared: bool, cooldown_until: float | None
-) -> Callable[..., ReleaseCall]:
-    """Return a factory that creates the right kind of `ReleaseCall` for a lock.
+def build_release_call(
+    acquisition: Acquisition[AcquisitionState], context: ClientContext, cooldown_until: float | None
+) -> ReleaseCall:
+    """Build the right kind of `ReleaseCall` for a lock.
 
     If `cooldown_until` is already in the past, the lock is released without a cooldown.
     """
-    if is_shared:
-        return SharedReleaseCall
+    if acquisition.is_shared:
+        return SharedReleaseCall(acquisition, context)
     if cooldown_until is None or cooldown_until <= clock.now():
-        return ReleaseCall
-    return functools.partial(ReleaseWithCooldownCall, cooldown_until=cooldown_until)
+        return ReleaseCall(acquisition, context)
+    return ReleaseWithCooldownCall(acquisition, context, cooldown_until=cooldown_until)
 
 
 def is_valid_shared_release_reply(reply: list[Any]) -> bool:
@@ -356,19 +354,6 @@ def wake_listed_waiters(context: ClientContext, reply: Any) -> None:
     if isinstance(reply, list):
         for value in reply[1:]:
             context.on_release(1, decode_text(value))
-
-
-class ConfirmCall(SimpleScriptCall):
-    """Confirms and extends a lease on a quorum node, and stores the quorum's fencing token."""
-
-    can_hedge = False
-
-    def __init__(
-        self, acquisition: Acquisition[AcquisitionState], *, ttl_ms: int, fencing_token: int
-    ) -> None:
-        keys = acquisition.get_backend_state().keys
-        args = acquisition.token, str(ttl_ms), str(fencing_token)
-        super().__init__(CONFIRM, acquisition.name, [keys.lock, keys.fence], *args)
 
 
 # The result is cached because applications often acquire the same lock repeatedly.
@@ -415,7 +400,7 @@ class DowngradeCall(ScriptCall):
 
 
 class _SharedHolderCall(SimpleScriptCall):
-    """Base class for calls that update one holder's lease on a read-write lock or semaphore.
+    """A call that updates one holder's lease on a read-write lock or semaphore.
 
     The reply is `[1, remaining ms]` on success, or `[0]` if the caller is not a holder.
     """
@@ -424,44 +409,32 @@ class _SharedHolderCall(SimpleScriptCall):
         return reply == [0] or (len(reply) == 2 and reply[0] == 1 and type(reply[1]) is int)
 
 
-class SharedExtendCall(_SharedHolderCall):
-    """Extends a lease on a shared lock.
+def build_shared_extend_call(lease: LeaseRef[AcquisitionState], ttl_ms: int) -> ScriptCall:
+    """Build the call that extends a lease on a shared lock.
 
     These calls are not batched, because several shared leases rarely need to be extended at the
     same time.
     """
-
-    def __init__(
-        self, acquisition: Acquisition[AcquisitionState], value: str, *, ttl_ms: int
-    ) -> None:
-        fencing_token = str(tokens.parse_fencing_token(value))
-        keys = acquisition.get_backend_state().keys
-        args = acquisition.token, str(ttl_ms), fencing_token
-        super().__init__(SHARED_EXTEND, acquisition.name, [keys.lock, keys.grants], *args)
-
-    def parse_reply(self, reply: list[Any]) -> tuple[int, Any]:
-        """Return `(1, remaining ms)` if the lease was extended, or else `(0, None)`."""
-        return reply[0], reply[1] if reply[0] else None
+    name, keys = lease.acquisition.name, lease.acquisition.get_backend_state().keys
+    args = lease.acquisition.token, str(ttl_ms), str(tokens.parse_fencing_token(lease.value))
+    return _SharedHolderCall(SHARED_EXTEND, name, [keys.lock, keys.grants], *args)
 
 
-class SharedConfirmCall(_SharedHolderCall):
-    """Confirms and extends a lease on a shared lock on one quorum node.
+def build_confirm_call(
+    acquisition: Acquisition[AcquisitionState], ttl_ms: int, fencing_token: int
+) -> ScriptCall:
+    """Build the call that extends a lease on a quorum node, and stores the quorum's fencing token.
 
-    Like `ConfirmCall`, this call stores the fencing token that the quorum agreed on. If a write
-    lease has been downgraded to a read lease, the call also marks the holder as a reader.
+    If a write lease has been downgraded to a read lease, the call also marks the holder as a
+    reader.
     """
-
-    can_hedge = False
-
-    def __init__(
-        self, acquisition: Acquisition[AcquisitionState], *, ttl_ms: int, fencing_token: int
-    ) -> None:
-        keys = acquisition.get_backend_state().keys
-        read_flag = str(int(acquisition.is_downgraded))
-        args = acquisition.token, str(ttl_ms), str(fencing_token), read_flag
-        super().__init__(
-            SHARED_CONFIRM, acquisition.name, [keys.lock, keys.fence, keys.grants], *args
-        )
+    name, keys = acquisition.name, acquisition.get_backend_state().keys
+    args = acquisition.token, str(ttl_ms), str(fencing_token)
+    if not acquisition.is_shared:
+        return SimpleScriptCall(CONFIRM, name, [keys.lock, keys.fence], *args)
+    shared_keys = [keys.lock, keys.fence, keys.grants]
+    read_flag = str(int(acquisition.is_downgraded))
+    return _SharedHolderCall(SHARED_CONFIRM, name, shared_keys, *args, read_flag)
 
 
 ADOPT: Final = LuaScript("adopt")
@@ -470,29 +443,14 @@ RUN_ONCE: Final = LuaScript("run_once")
 STORE_RESULT: Final = LuaScript("store_result", min_reply_length=2)
 
 
-class _ExtraArgAcquireCall(AcquireCall):
-    """Base class for acquire calls whose script takes one more key or argument than usual."""
-
-    def encode_args(self, connection_id: int) -> tuple[int, bytes]:
-        count, packed = super().encode_args(connection_id)
-        return count + 1, packed
-
-
-class AdoptCall(_ExtraArgAcquireCall):
+class AdoptCall(AcquireCall):
     """Uses a hand-over ticket to take over a lease from its previous holder."""
 
+    script = ADOPT
     _acquisition: TicketAcquisition[AcquisitionState]
 
-    def __init__(
-        self,
-        acquisition: TicketAcquisition[AcquisitionState],
-        context: ClientContext,
-        ttl_ms: int,
-        waiter_ttl_ms: int,
-    ) -> None:
-        super().__init__(acquisition, context, ttl_ms, waiter_ttl_ms)
-        self.script = ADOPT
-        self._packed_args += pack_bulk(acquisition.ticket.value)
+    def encode_args(self, connection_id: int) -> tuple[int, bytes]:
+        return _BASE_ARG_COUNT + 1, self._packed_args + pack_bulk(self._acquisition.ticket.value)
 
     def parse_reply(self, reply: list[Any]) -> Granted | Refused:
         """Return the granted lease, or raise `LeaseLostError` if the ticket is no longer valid."""
@@ -502,20 +460,15 @@ class AdoptCall(_ExtraArgAcquireCall):
         raise make_invalid_ticket_error(self._acquisition.ticket, decode_text(reply[1]))
 
 
-class GetResultOrAcquireCall(_ExtraArgAcquireCall):
+class GetResultOrAcquireCall(AcquireCall):
     """Returns the cached result of a `once()` call, or acquires the lock if there is none."""
 
-    def __init__(
-        self,
-        acquisition: OnceAcquisition[AcquisitionState],
-        context: ClientContext,
-        ttl_ms: int,
-        waiter_ttl_ms: int,
-    ) -> None:
-        super().__init__(acquisition, context, ttl_ms, waiter_ttl_ms)
-        self.script = RUN_ONCE
+    script = RUN_ONCE
+
+    def encode_args(self, connection_id: int) -> tuple[int, bytes]:
         keys, trailing_args = self._state.keys, self._packed_args[len(self._state.packed_args) :]
-        self._packed_args = pack_args("5", *keys, keys.result, acquisition.token) + trailing_args
+        packed_keys = pack_args("5", *keys, keys.result, self._acquisition.token)
+        return _BASE_ARG_COUNT + 1, packed_keys + trailing_args
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
         is_result = len(reply) == 2 and reply[0] == 3 and type(reply[1]) is bytes

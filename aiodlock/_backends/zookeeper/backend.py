@@ -30,7 +30,6 @@ from ..._core.backend import (
     Refused,
     ReleaseResult,
     SupportsQueue,
-    Waiter,
 )
 from ..._core.errors import LockError, PermissionDeniedError, TransientError
 from ..._core.records import Diagnosis, LockSnapshot, NameListing
@@ -66,6 +65,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
     def __init__(
         self, url: ParsedUrl, tls: TlsContext | None, *, prefix: str, request_timeout: float
     ) -> None:
+        super().__init__()
         self._url = url
         self._tls = tls
         self._prefix = prefix
@@ -75,7 +75,6 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         self._requests = InflightRequests(request_timeout)
         self._sessions: dict[int, ZooKeeperSession] = {}  # Keyed by TTL in seconds.
         self._queues: dict[tuple[ZooKeeperSession, str], LockQueue] = {}
-        self._waiters: dict[str, Waiter] = {}  # Keyed by owner token.
         self._cleanup_timer: asyncio.TimerHandle | None = None
         self._is_closed = False
 
@@ -100,12 +99,10 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         acquisition.was_sent = acquisition.needs_release = True
         if refused := contender.poll_from_cache(waiter_ttl_ms):
             return refused
-        request = self._requests.start(
-            contender.acquire(
-                lambda: self._get_or_create_queue(acquisition.name, ttl_ms), ttl_ms, waiter_ttl_ms
-            )
+        request = contender.acquire(
+            lambda: self._get_or_create_queue(acquisition.name, ttl_ms), ttl_ms, waiter_ttl_ms
         )
-        result = await self._wait_for_reply(acquisition.name, request, timeout)
+        result = await self._request(acquisition.name, request, timeout)
         acquisition.needs_release = contender.queue is not None
         return result
 
@@ -218,15 +215,6 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             config = None
         return Diagnosis.from_results(await diagnose(session, config))
 
-    def add_waiter(self, token: str, waiter: Waiter) -> None:
-        self._waiters[token] = waiter
-
-    def subscribe(self, token: str, name: str) -> None:
-        """Do nothing, because `acquire()` already sets a ZooKeeper watch for the waiter."""
-
-    def remove_waiter(self, token: str) -> None:
-        self._waiters.pop(token, None)
-
     async def aclose(self) -> None:
         self._is_closed = True
         if self._cleanup_timer is not None:
@@ -276,12 +264,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             waiter.wake()
 
     async def _request(self, name: str, request: Coroutine[Any, Any, _T], timeout: float) -> _T:
-        return await self._wait_for_reply(name, self._requests.start(request), timeout)
-
-    async def _wait_for_reply(self, name: str, request: asyncio.Task[_T], timeout: float) -> _T:
         deadline = clock.now() + timeout
         try:
-            return await wait_for_reply(request, timeout)
+            return await wait_for_reply(self._requests.start(request), timeout)
         except protocol.RequestDeniedError as error:
             message = f"ZooKeeper rejected the request for {name!r}: {error}"
         # ZooKeeper accepts any password at login, but denies later requests if it was wrong. The
@@ -312,9 +297,8 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         self, name: str, request: bytes, timeout: float
     ) -> protocol.ReplyReader | None:
         async def read() -> protocol.ReplyReader | None:
-            return await (await self._get_or_create_any_session().ensure_connected()).request(
-                request
-            )
+            connection = await self._get_or_create_any_session().ensure_connected()
+            return await connection.request(request)
 
         return await self._request_with_retry(name, read, timeout)
 

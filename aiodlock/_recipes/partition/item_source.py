@@ -12,13 +12,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import math
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Final, TypeAlias
 
 from ..._core.errors import LockError
 from ..._core.lock import Lock
-from ..._core.tasks import wait_shielded
+from ..._core.tasks import cancel_and_wait_shielded
 from .group import PartitionGroup
 
 _log = logging.getLogger("aiodlock")
@@ -67,10 +66,7 @@ class ItemSource:
         try:
             await asyncio.shield(load_task)
         finally:
-            if load_task.cancel() and (
-                cancelled := await wait_shielded(load_task, timeout=math.inf)
-            ):
-                raise cancelled
+            await cancel_and_wait_shielded(load_task)
         if load_task.result().keys() != self.locks.keys():
             self.locks = load_task.result()
             self._on_change()
@@ -86,10 +82,8 @@ class ItemSource:
         name, task = self._group.name, asyncio.current_task()
         assert task is not None
         while True:
-            previous_locks, was_requested = (
-                self.locks,
-                await wait_and_clear(self.reload_requested, self.refresh_interval),
-            )
+            previous_locks = self.locks
+            was_requested = await wait_and_clear(self.reload_requested, self.refresh_interval)
             try:
                 async with asyncio.timeout(max(_LOAD_TIMEOUT_S, self.refresh_interval)):
                     await self.load()
@@ -137,10 +131,8 @@ class ItemSource:
         while True:
             await asyncio.sleep(_CHANGE_POLL_INTERVAL_S)
             with contextlib.suppress(LockError):
-                previous_announcers, announcers = (
-                    announcers,
-                    await self._group.fetch_change_announcers(),
-                )
+                previous_announcers = announcers
+                announcers = await self._group.fetch_change_announcers()
                 if announcers - previous_announcers:
                     self.reload_requested.set()
                     self._on_change()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import sys
-from dataclasses import replace
 from typing import Final
 
 from aiodlock._core.lock import get_inspector
@@ -19,12 +18,11 @@ from aiodlock.cli.admin.formatting import (
     full_report_to_json,
     print_json,
     print_notice,
-    require_valid_name,
     summarize_report,
 )
-from aiodlock.cli.admin.queries import AdminClient, open_admin_client
-from aiodlock.cli.errors import CommandError, ExitCode
-from aiodlock.cli.options import add_common_options, configure_logging
+from aiodlock.cli.admin.queries import AdminClient, fetch_full_report, open_admin_client
+from aiodlock.cli.errors import UsageError
+from aiodlock.cli.options import add_common_options
 from aiodlock.cli.terminal import format_name_for_display
 
 _EXIT_DECLINED: Final = 1
@@ -65,10 +63,9 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 
 def _run(args: argparse.Namespace) -> int:
-    configure_logging(args)
     # Ctrl-C would not interrupt the confirmation prompt while an event loop is running. Therefore,
     # fetch the lock's state in one event loop, prompt, and then break the leases in a second loop.
-    report = asyncio.run(_fetch_report(args))
+    report = asyncio.run(fetch_full_report(args))
     check_key_is_lock(report)
     leases = _select_leases(report, args)
     result = report.snapshot.result if args.fencing_token is None else None
@@ -124,10 +121,9 @@ def _format_question(lease_count: int, *, has_result: bool) -> str:
 def _confirm(report: LockReport, args: argparse.Namespace, question: str) -> bool:
     """Show the lock and return whether the user confirmed, at the prompt or with `--yes`."""
     if not args.yes and not sys.stdin.isatty():
-        raise CommandError(
+        raise UsageError(
             "cannot ask for confirmation because stdin is not a terminal; pass --yes to break the "
-            "lock without confirmation",
-            ExitCode.USAGE,
+            "lock without confirmation"
         )
     if not args.quiet or not args.yes:
         print("\n".join(format_report(report, max_waiters=_MAX_ENTRIES_SHOWN)), file=sys.stderr)
@@ -139,12 +135,6 @@ def _confirm(report: LockReport, args: argparse.Namespace, question: str) -> boo
     if not answer.endswith("\n"):  # Ctrl-D ends the input without printing a newline.
         print(file=sys.stderr)
     return answer.strip().lower() in ("y", "yes")
-
-
-async def _fetch_report(args: argparse.Namespace) -> LockReport:
-    require_valid_name(args)
-    async with open_admin_client(args) as admin:
-        return replace(await admin.fetch_report(args.name), grace=await admin.fetch_grace())
 
 
 async def _break_leases(

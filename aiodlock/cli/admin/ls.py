@@ -31,7 +31,6 @@ from aiodlock.cli.admin.queries import (
 )
 from aiodlock.cli.options import (
     add_common_options,
-    configure_logging,
     get_urls,
     parse_duration,
 )
@@ -106,12 +105,7 @@ def _parse_interval(text: str) -> float:
         raise argparse.ArgumentTypeError(f"{error} (put PATTERN before --watch)") from None
 
 
-def _run(args: argparse.Namespace) -> int:
-    configure_logging(args)
-    return asyncio.run(_run_async(args))
-
-
-async def _run_async(args: argparse.Namespace) -> int:
+async def _run(args: argparse.Namespace) -> int:
     async with open_admin_client(args) as admin:
         if args.watch is not None:
             with _cancel_on_signal() as stopped, _open_watch_display(args) as show:
@@ -138,10 +132,8 @@ async def _watch(
     If the first query cannot reach the server, this function raises the error. If the server
     becomes unreachable later, the previous list is displayed together with the error message.
     """
-    listing, error_message = (
-        await list_locks_and_partitions(admin, args.pattern, limit=args.limit),
-        "",
-    )
+    listing = await list_locks_and_partitions(admin, args.pattern, limit=args.limit)
+    error_message = ""
     elapsed = 0.0
     while not stopped.is_set():
         show(listing, error_message)
@@ -150,10 +142,8 @@ async def _watch(
         await asyncio.sleep(max(args.watch, elapsed))
         started_at = time.monotonic()
         try:
-            listing, error_message = (
-                await list_locks_and_partitions(admin, args.pattern, limit=args.limit),
-                "",
-            )
+            listing = await list_locks_and_partitions(admin, args.pattern, limit=args.limit)
+            error_message = ""
         except ServerUnreachableError as error:
             error_message = str(error)
         elapsed = time.monotonic() - started_at
@@ -247,7 +237,7 @@ def _format_listing(
 ) -> list[str]:
     rows = [build_lock_row(report) for report in listing.reports[:max_rows]]
     lock_lines = format_table(
-        LOCK_TABLE_HEADER, rows, use_color=False, columns=columns, truncatable=TRUNCATABLE_COLUMNS
+        LOCK_TABLE_HEADER, rows, columns=columns, truncatable=TRUNCATABLE_COLUMNS
     )
     return format_assignments(listing.assignments[:max_rows], columns) + lock_lines
 

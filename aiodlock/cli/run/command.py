@@ -6,15 +6,14 @@ import argparse
 import asyncio
 import functools
 import signal
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final
 
-from aiodlock import LockClient, LockError, LockTimeoutError
+from aiodlock import Lock, LockClient, LockError, LockTimeoutError
 from aiodlock._core.validation import LiteralName
-from aiodlock.cli.errors import CommandError, ExitCode
+from aiodlock.cli.errors import ExitCode, UsageError
 from aiodlock.cli.options import (
     HelpFormatter,
     add_common_options,
-    configure_logging,
     create_client_from_args,
     get_urls,
     log,
@@ -24,8 +23,6 @@ from aiodlock.cli.options import (
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
-
-    from aiodlock import Lock
 
 # Windows lacks the POSIX signals and process groups that this command needs.
 _IS_SUPPORTED: Final = hasattr(signal.Signals, "SIGHUP")
@@ -227,41 +224,33 @@ def _add_lock_type_options(parser: argparse.ArgumentParser) -> None:
 
 def _run(args: argparse.Namespace) -> int:
     if not _IS_SUPPORTED:
-        _raise_usage_error("`aiodlock run` requires Linux or macOS")
-    configure_logging(args)
+        raise UsageError("`aiodlock run` requires Linux or macOS")
     command = _parse_command(args)
     client = create_client_from_args(args, failover_grace=args.failover_grace)
     try:
         if args.cron is None and (args.timezone is not None or args.misfire_grace is not None):
             raise ValueError("--timezone and --misfire-grace require --cron")
-        if _is_periodic(args):
-            _build_periodic_job_runner(client, args)
-        else:
-            _build_lock(client, args)
+        is_periodic = args.every is not None or args.cron is not None
+        target = (_build_periodic_job_runner if is_periodic else _build_lock)(client, args)
     except (TypeError, ValueError) as error:
-        _raise_usage_error(str(error))
+        raise UsageError(str(error)) from None
     from aiodlock.cli.run.signals import interrupt_process_group
+    from aiodlock.cli.run.supervisor import run_command_with_lock, run_periodically
 
-    code = asyncio.run(_run_async(command, client, args))
+    if isinstance(target, Lock):
+        run = run_command_with_lock(client, target, command)
+    else:
+        run = run_periodically(client, target, command)
+    try:
+        code = asyncio.run(run)
+    except LockTimeoutError as error:
+        log.warning("%s", error)
+        code = int(args.conflict_exit_code)
+    except LockError as error:
+        raise to_command_error(error, get_urls(args)) from None
     if code == _EXIT_INTERRUPTED:
         interrupt_process_group()
     return code
-
-
-async def _run_async(command: list[str], client: LockClient, args: argparse.Namespace) -> int:
-    """Run the command under the lock and return the exit code."""
-    from aiodlock.cli.run.supervisor import run_command_with_lock, run_periodically
-
-    urls = get_urls(args)
-    try:
-        if _is_periodic(args):
-            return await run_periodically(client, _build_periodic_job_runner(client, args), command)
-        return await run_command_with_lock(client, _build_lock(client, args), command)
-    except LockTimeoutError as error:
-        log.warning("%s", error)
-        return int(args.conflict_exit_code)
-    except LockError as error:
-        raise to_command_error(error, urls) from None
 
 
 def _parse_command(args: argparse.Namespace) -> list[str]:
@@ -271,17 +260,13 @@ def _parse_command(args: argparse.Namespace) -> list[str]:
         command = command[1:]
     # An empty command usually comes from an unset shell variable.
     if not command or not command[0]:
-        _raise_usage_error(
+        raise UsageError(
             "missing COMMAND. Put the command after `--`, as in "
             "`aiodlock run nightly -- ./report.sh`."
         )
     if command == args.command and command[0].startswith("-"):
-        _raise_usage_error(f"option {command[0]} must come before NAME")
+        raise UsageError(f"option {command[0]} must come before NAME")
     return command
-
-
-def _is_periodic(args: argparse.Namespace) -> bool:
-    return args.every is not None or args.cron is not None
 
 
 def _build_periodic_job_runner(
@@ -342,7 +327,3 @@ def _parse_exit_code(text: str) -> int:
     if not 0 <= code <= 255:
         raise argparse.ArgumentTypeError("must be from 0 to 255")
     return code
-
-
-def _raise_usage_error(message: str) -> NoReturn:
-    raise CommandError(message, ExitCode.USAGE)

@@ -23,9 +23,7 @@ from .facts import ServerFacts
 from .quorum_checks import has_reachable_majority, run_quorum_checks
 
 
-async def diagnose(
-    servers: Sequence[RedisServer], *, ttl: float, prefix: str, request_timeout: float
-) -> Diagnosis:
+async def diagnose(servers: Sequence[RedisServer], config: DiagnosticsConfig) -> Diagnosis:
     """Check all servers concurrently, and return the findings.
 
     With Sentinel or Redis Cluster, the primaries are looked up first. After that, the checks take
@@ -33,17 +31,9 @@ async def diagnose(
     own connect timeout.
 
     The checks open their own connections, so that they can report why a login fails.
-
-    Raises:
-        ValueError: The lock client was created from a redis-py client instead of a URL.
     """
     urls = [server.url for server in servers if server.url is not None]
-    if len(urls) < len(servers):
-        raise ValueError(
-            "Cannot run diagnostics, because this LockClient was created from a redis-py client. "
-            "Create the LockClient from a URL instead."
-        )
-    config = DiagnosticsConfig(ttl, prefix, request_timeout)
+    assert len(urls) == len(servers), "doctor always creates its client from URLs"
     groups = await asyncio.gather(*(_collect_primaries(url, config) for url in urls))
     nodes = [node for group in groups for node in group]
     is_quorum = len(urls) > 1

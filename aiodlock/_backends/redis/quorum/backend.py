@@ -50,15 +50,14 @@ from ...._core.errors import (
 )
 from ...._core.records import Diagnosis, LockSnapshot, NameListing
 from ...._core.tasks import BackgroundTasks
+from ...diagnostics import DiagnosticsConfig
 from ...inflight import retry_request
 from ..commands import (
     AcquireCall,
-    AcquisitionState,
     ClientContext,
-    ConfirmCall,
     ReleaseCall,
-    SharedConfirmCall,
-    get_release_call_factory,
+    build_confirm_call,
+    build_release_call,
     noop,
 )
 from ..connection.protocol import copy_error, decode_optional_text
@@ -73,6 +72,7 @@ _T = TypeVar("_T")
 
 # A node's reply, or the error if the request failed.
 _NodeReply: TypeAlias = "list[Any] | LockError | TransientError"
+_Repair: TypeAlias = Callable[[], None]
 
 # How long `inspect` waits before querying the nodes again if their replies were inconclusive.
 _RETRY_DELAY_S: Final = 0.05
@@ -136,7 +136,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
 
     @property
     def is_connecting(self) -> bool:
-        return 2 * sum(node.is_connecting for node in self._nodes) >= len(self._nodes)
+        return 2 * sum(node.router.is_connecting for node in self._nodes) >= len(self._nodes)
 
     async def acquire(
         self,
@@ -186,11 +186,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             return refusal
         if outcome != "yes":
             raise self._make_round_error(first_round, _describe_acquire_reply)
-        grants = [
-            result
-            for result in first_round.get_replies(is_yes=True).values()
-            if type(result) is Granted
-        ]
+        yes_votes = first_round.get_replies(is_yes=True).values()
+        grants = [vote for vote in yes_votes if type(vote) is Granted]
         deadline = min(grant.deadline for grant in grants)
         if not self._fencing:
             return Granted(acquisition.token, None, deadline)
@@ -222,12 +219,13 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         contender = lease.acquisition.get_backend_state()
         if self._duplicate_node_message:
             return TransientError(self._duplicate_node_message)
+        repair = partial(self._restore_lease_on_nodes, contender, ttl_ms, timeout)
         try:
-            result = await self._confirm_lease(contender, ttl_ms, timeout=timeout, repair=True)
+            result = await self._confirm_lease(contender, ttl_ms, timeout=timeout, repair=repair)
         except (LockError, TransientError) as error:
             return error
         if not isinstance(result, NotOwned) and not contender.is_released:
-            self._restore_lease_on_nodes(contender, ttl_ms, timeout)
+            repair()
         return result
 
     async def release(
@@ -266,7 +264,6 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         empty if the cooldown has ended.
         """
         call = InspectCall(name, self._context.get_keys(name))
-        call.can_hedge = False
         snapshot = await _retry_round(partial(self._inspect_once, call), timeout)
         values = {
             label: record.value
@@ -292,9 +289,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         background until they finish or reach the client's `request_timeout`.
         """
         was_released, contender.is_released = contender.is_released, True
-        make_call = get_release_call_factory(
-            is_shared=contender.is_shared, cooldown_until=cooldown_until
-        )
+
         round_: VotingRound[ReleaseResult] = VotingRound(len(self._nodes), timeout)
         for index, node_state in enumerate(contender.node_states):
             node_state.cancel_acquire()
@@ -305,8 +300,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 node_state.needs_release
                 or self._context.get_or_create_state(node_state.acquisition).pending_connection_ids
             ):
-                call = make_call(node_state.acquisition, self._context)
-                call.can_hedge = False
+                call = build_release_call(node_state.acquisition, self._context, cooldown_until)
                 on_reply = partial(self._on_release_reply, contender, index, call, round_)
                 self._nodes[index].request(call, self._request_timeout, on_reply, retry=retry)
             else:
@@ -349,8 +343,6 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         If too few nodes reply to determine the state, retry for up to `timeout` seconds.
         """
         call = InspectCall(name, self._context.get_keys(name))
-        # Do not repeat the request on a second connection if a node is unresponsive.
-        call.can_hedge = False
         run_round = partial(self._inspect_once, call)
         deadline = clock.now() + timeout
         snapshot = await _retry_round(run_round, timeout)
@@ -381,9 +373,6 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         }
         return merge_snapshots(votes, fencing=self._fencing)
 
-    def remove_waiter(self, token: str) -> None:
-        """Do nothing, because a quorum has no queue."""
-
     def get_storage_key(self, name: str) -> str:
         return self._context.get_keys(name).lock
 
@@ -401,9 +390,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         """
         from ..diagnostics.runner import diagnose
 
-        return await diagnose(
-            self._servers, ttl=ttl, prefix=self._prefix, request_timeout=self._request_timeout
-        )
+        config = DiagnosticsConfig(ttl, self._prefix, self._request_timeout)
+        return await diagnose(self._servers, config)
 
     async def aclose(self) -> None:
         await asyncio.gather(*(node.aclose() for node in self._nodes))
@@ -427,7 +415,6 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     ) -> None:
         node_state = contender.node_states[index]
         call = AcquireCall(node_state.acquisition, self._context, ttl_ms, 0)
-        call.can_hedge = False
         on_reply = partial(self._on_acquire_reply, contender, index, call, round_)
         node_state.record_acquire_request(call, self._nodes[index].request(call, timeout, on_reply))
 
@@ -471,14 +458,14 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             round_.record_failure(index, reply)
 
     async def _confirm_lease(
-        self, contender: QuorumContender, ttl_ms: int, *, timeout: float, repair: bool = False
+        self, contender: QuorumContender, ttl_ms: int, timeout: float, repair: _Repair = noop
     ) -> float | NotOwned:
         """Extend the lease and store its fencing token on a majority of the nodes.
 
         Return the lease's new deadline, or `NotOwned` if too few nodes still have the lease.
 
         After a majority has extended the lease, a slower node may reply that it does not have the
-        lease. If `repair` is true, the lease is restored on that node as soon as its reply arrives.
+        lease. `repair` is called as soon as that reply arrives, to restore the lease on that node.
         """
         sent_at = clock.now()
         round_: VotingRound[int | str | None] = VotingRound(len(self._nodes), timeout)
@@ -493,17 +480,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 node_state.missed_confirm = True
                 round_.record_failure(index, TransientError("not connected yet"))
             else:
-                call = _build_confirm_call(contender, node_state.acquisition, ttl_ms)
-                repair_nodes = (
-                    partial(self._restore_lease_on_nodes, contender, ttl_ms, timeout)
-                    if repair
-                    else None
-                )
-                node.request(
-                    call,
-                    timeout,
-                    partial(self._on_confirm_reply, contender, index, round_, repair_nodes),
-                )
+                call = build_confirm_call(node_state.acquisition, ttl_ms, contender.fencing_token)
+                on_reply = partial(self._on_confirm_reply, contender, index, round_, repair)
+                node.request(call, timeout, on_reply)
         outcome = await round_.wait()
         if outcome == "yes":
             return clock.compute_deadline(sent_at, ttl_ms)
@@ -519,7 +498,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         contender: QuorumContender,
         index: int,
         round_: VotingRound[int | str | None],
-        repair_nodes: Callable[[], None] | None,
+        repair: _Repair,
         reply: _NodeReply,
     ) -> None:
         if isinstance(reply, WrongLockTypeError):
@@ -532,8 +511,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             contender.node_states[index].mark_lease_missing()
             current_value = None if contender.is_shared else decode_optional_text(reply[1])
             round_.vote(index, current_value, is_yes=False)
-            if repair_nodes is not None and round_.has_majority and not contender.is_released:
-                repair_nodes()
+            if round_.has_majority and not contender.is_released:
+                repair()
 
     def _send_fencing_token_to_late_node(self, contender: QuorumContender, index: int) -> None:
         """Send the quorum's fencing token to a node that granted the lock after voting ended.
@@ -543,7 +522,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         """
         node_state, node = contender.node_states[index], self._nodes[index]
         if node_state.needs_release and contender.fencing_token and not contender.is_released:
-            call = _build_confirm_call(contender, node_state.acquisition, ttl_ms=1)
+            call = build_confirm_call(node_state.acquisition, 1, contender.fencing_token)
             node.request(call, self._request_timeout, noop)
 
     def _restore_lease_on_nodes(
@@ -587,16 +566,14 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 return copy_error(errors[0], errors[0].name)
         descriptions = {}
         for index, node in enumerate(self._nodes):
-            node_error = round_.errors.get(index, "no reply yet")
-            reply = round_.replies.get(index, _NO_REPLY)
-            descriptions[node.label] = str(node_error) if reply is _NO_REPLY else describe(reply)
+            if index in round_.replies:
+                descriptions[node.label] = describe(round_.replies[index])
+            else:
+                descriptions[node.label] = str(round_.errors.get(index, "no reply yet"))
         outcome = round_.tally.outcome
         return NoMajorityError(
             "unreachable" if outcome == "unreachable" else "undecided", descriptions
         )
-
-
-_NO_REPLY: Final = object()
 
 
 async def _retry_round(run_round: Callable[..., Awaitable[_T]], timeout: float) -> _T:
@@ -622,21 +599,6 @@ def _on_inspect_reply(
         round_.record_failure(index, reply)
 
 
-def _build_confirm_call(
-    contender: QuorumContender, acquisition: Acquisition[AcquisitionState], ttl_ms: int
-) -> ConfirmCall | SharedConfirmCall:
-    fencing_token = contender.fencing_token
-    if not contender.is_shared:
-        return ConfirmCall(acquisition, ttl_ms=ttl_ms, fencing_token=fencing_token)
-    return SharedConfirmCall(acquisition, ttl_ms=ttl_ms, fencing_token=fencing_token)
-
-
-def _parse_owner_token(value: str | None) -> str | None:
-    """Return the owner token of a lock value, dropping the node-specific fencing token."""
-    parsed = tokens.parse_lock_value(value or "")
-    return parsed.owner_token if parsed else value
-
-
 def _find_holder(round_: VotingRound[Granted | Refused]) -> Refused | None:
     """Return a refusal that names the lock's holder, or None if the vote is split.
 
@@ -644,7 +606,7 @@ def _find_holder(round_: VotingRound[Granted | Refused]) -> Refused | None:
     them holds the lock. Readers do not compete, and each node may name a different one.
     """
     refusals = [reply for reply in round_.replies.values() if isinstance(reply, Refused)]
-    owners = [_parse_owner_token(refusal.value) or "" for refusal in refusals]
+    owners = [tokens.identify_owner(refusal.value) for refusal in refusals]
     for refusal, owner in zip(refusals, owners, strict=True):
         has_majority = owners.count(owner) >= round_.tally.majority
         if has_majority or tokens.parse_access_mode(owner) == "read":
