@@ -16,8 +16,6 @@ from tests.support.internals import NO_DRIVER_INFO_OPTIONS
 
 REDIS_PY_VERSION: Final = tuple(map(int, redis.__version__.split(".")[:2]))
 HAS_CLUSTER_SUPPORT: Final = REDIS_PY_VERSION >= (7, 4)
-# redis-py 8.1 skips authentication after its credential provider has raised an error.
-SKIPS_AUTH_AFTER_PROVIDER_ERROR: Final = redis.__version__.startswith("8.1.")
 _REDIS_PARAMETERS: Final = inspect.signature(Redis).parameters
 # redis-py 5.2 has no load balancing strategies, but the cluster tests must be importable.
 ROUND_ROBIN: Final = cluster.LoadBalancingStrategy.ROUND_ROBIN if HAS_CLUSTER_SUPPORT else None

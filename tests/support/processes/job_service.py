@@ -127,16 +127,6 @@ class JobService:
         runs = [run for instance in self.instances for run in instance.runs]
         return sorted(runs, key=lambda run: run.started_s)
 
-    def find_early_runs(self, slack_s: float) -> list[tuple[JobRun, JobRun]]:
-        """Return the pairs in which a run started too soon after a successful run."""
-        return [
-            (a, b)
-            for a, b in itertools.pairwise(self.runs)
-            if a.outcome == "done"
-            and not a.was_paused
-            and b.started_s - a.started_s < EVERY_S - slack_s
-        ]
-
     @property
     def overlaps(self) -> list[tuple[JobRun, JobRun]]:
         """The pairs of runs that overlapped."""

@@ -144,10 +144,6 @@ async def find_connections(redis: Redis, name: str) -> list[dict[str, Any]]:
     return [client for client in await redis.client_list() if client.get("name") == name]
 
 
-async def count_accepted_connections(redis: Redis) -> int:
-    return int((await redis.info("stats"))["total_connections_received"])
-
-
 async def count_command_calls(redis: Redis, command: str) -> int:
     stats = await redis.info("commandstats")
     return int(stats.get(f"cmdstat_{command}", {}).get("calls", 0))
