@@ -26,7 +26,7 @@ from aiodlock.fencing import RedisFence
 from tests.support.timing import approx_s
 
 MODULES = ("", ".sync", ".fastapi", ".fencing", ".otel", ".testing")
-NOT_DURATIONS = {"factor", "jitter", "chance"}
+NOT_DURATIONS = {"factor", "jitter"}
 DURATION = timedelta(seconds=40)
 
 
@@ -75,10 +75,33 @@ def test_every_duration_is_annotated_with_timedelta() -> None:
 async def do_nothing() -> None: ...
 
 
+def acquire_blocking_lease(locks: sync.LockClient, is_released: bool) -> sync.Lease:
+    lease = locks.lock("n", ttl=99).acquire()
+    if is_released:
+        lease.release()
+    return lease
+
+
+def acquire_blocking_multi_lease(locks: sync.LockClient, is_released: bool) -> sync.MultiLease:
+    multi_lock = locks.multi_lock("a", "b", ttl=99)
+    leases = multi_lock.__enter__()
+    if is_released:
+        multi_lock.__exit__(None, None, None)
+    return leases
+
+
+# Each function takes a client, and whether a lease must have ended, so that `wait_lost` returns.
+BLOCKING_CLASSES: dict[str, Callable[[sync.LockClient, bool], object]] = {
+    "sync.LockClient": lambda locks, _: locks,
+    "sync.Lock": lambda locks, _: locks.lock("n", ttl=99),
+    "sync.Semaphore": lambda locks, _: locks.semaphore("n", permits=2, ttl=99),
+    "sync.Lease": acquire_blocking_lease,
+    "sync.MultiLease": acquire_blocking_multi_lease,
+}
+
+
 @asynccontextmanager
-async def bind(  # noqa: C901 - one case per class
-    path: str, redis: Redis
-) -> AsyncIterator[tuple[Callable[..., Any], dict[str, Any]]]:
+async def bind(path: str, redis: Redis) -> AsyncIterator[tuple[Callable[..., Any], dict[str, Any]]]:
     """Yield the function at `path`, bound to a new object, and values for its other parameters."""
     url = f"memory://{uuid.uuid4()}"
     async with AsyncExitStack() as stack:
@@ -112,15 +135,12 @@ async def bind(  # noqa: C901 - one case per class
                 owner = await stack.enter_async_context(locks.multi_lock("a", "b", ttl=99))
             case "fencing.RedisFence":
                 owner = RedisFence(redis)
-            case "sync.LockClient" | "sync.Lock" | "sync.Lease":
+            case _ if owner_path in BLOCKING_CLASSES:
                 owner = sync.LockClient.from_url(url)
                 stack.push_async_callback(asyncio.to_thread, owner.close)
-                if owner_path != "sync.LockClient":
-                    owner = owner.lock("n", ttl=99)
-                if owner_path == "sync.Lease":
-                    owner = await asyncio.to_thread(owner.acquire)
-                if method == "wait_lost":
-                    await asyncio.to_thread(owner.release)
+                owner = await asyncio.to_thread(
+                    BLOCKING_CLASSES[owner_path], owner, method == "wait_lost"
+                )
             case _:
                 pytest.fail(f"Add a case that creates a {owner_path}")
         yield getattr(owner, method), arguments

@@ -314,8 +314,7 @@ async def test_waiter_acquires_after_foreign_lock_without_ttl_is_deleted(
     lease = await waiting
     assert time.monotonic() - started < 1 / 3 + 0.001
     (warning,) = traffic.logged_warnings(caplog)
-    assert "without a TTL" in warning
-    assert "another library's" in warning
+    assert warning.endswith("held by another library without a TTL")
     await lease.release()
 
 
