@@ -219,15 +219,16 @@ def check_not_held_by_parent_run(name: str, holders: Iterable[str]) -> None:
 
 def to_command_error(error: LockError, urls: Sequence[str]) -> CommandError:
     """Translate an unexpected `LockError` into a message and an exit code."""
+    message = str(error).removesuffix(".")
     if isinstance(error, WrongLockTypeError):
-        return CommandError(f"{error}; run `aiodlock show` for details", ExitCode.SOFTWARE)
+        return CommandError(f"{message}; run `aiodlock show` for details", ExitCode.SOFTWARE)
     # The message of a `QuorumError` already contains the node addresses, so do not repeat them.
     addresses = ", ".join(map(get_server_address, urls))
     location = "" if isinstance(error, QuorumError) else f"{addresses}: "
     if isinstance(error, ServerUnreachableError):
-        return CommandError(f"{location}{error}; {_DOCTOR_HINT}", ExitCode.UNREACHABLE)
+        return CommandError(f"{location}{message}; {_DOCTOR_HINT}", ExitCode.UNREACHABLE)
     if isinstance(error, PermissionDeniedError):
-        return CommandError(f"{location}{error}; {_DOCTOR_HINT}", ExitCode.PERMISSION_DENIED)
+        return CommandError(f"{location}{message}; {_DOCTOR_HINT}", ExitCode.PERMISSION_DENIED)
     return CommandError(str(error), ExitCode.SOFTWARE)
 
 

@@ -65,6 +65,9 @@ async def get_session() -> AsyncIterator[AsyncSession]:
         await session.commit()  # 4. Commit. Only then is the lock released (5).
 
 
+# With scope="function", the session commits before the response reports success.
+Session = Annotated[AsyncSession, Depends(get_session, scope="function")]
+
 app = FastAPI(lifespan=lifespan)
 install(app, locks)
 
@@ -73,9 +76,7 @@ install(app, locks)
     "/items/{item_id}/buy",
     dependencies=[Locked("item:{item_id}", wait_timeout=30)],  # 1. Acquire.
 )
-async def buy(
-    item_id: int, session: Annotated[AsyncSession, Depends(get_session)]
-) -> dict[str, int]:
+async def buy(item_id: int, session: Session) -> dict[str, int]:
     item = await session.get(Item, item_id)  # 2. Read.
     if item is None or item.stock == 0:
         raise HTTPException(410, "Sold out")

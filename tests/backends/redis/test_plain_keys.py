@@ -289,7 +289,7 @@ async def test_other_data_is_neither_acquired_nor_broken(
     with pytest.raises(WrongLockTypeError):
         await plain.lock("a").break_lock()
     result = await cli("break", "--plain-keys", "--yes", "a")
-    assert (result.code, "DEL" in result.err) == (70, True)
+    assert (result.code, "DEL" in result.err, ".;" in result.err) == (70, True, False)
     assert await is_intact()
 
 
