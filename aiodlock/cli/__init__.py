@@ -2,7 +2,8 @@
 
 Each subcommand is a module with an `add_parser(subparsers)` function. That function must call
 `parser.set_defaults(run=handler)`, where `handler` takes the parsed arguments and returns an exit
-code. To add a subcommand, list its module in `_COMMANDS`.
+code. If the handler is async, `main` runs it in a new event loop. To add a subcommand, list its
+module in `_COMMANDS`.
 """
 
 import argparse
