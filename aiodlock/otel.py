@@ -115,12 +115,11 @@ class OtelObserver(Observer):
 
     def acquired(self, event: LockEvent) -> None:
         wait_span = self._wait_spans.pop(event.acquisition, trace.INVALID_SPAN)
+        has_wait_span = wait_span is not trace.INVALID_SPAN
         self._hold_spans[event.acquisition] = self._tracer.start_span(
             "aiodlock.lock.hold",
             attributes=_build_span_attributes(event),
-            links=[]
-            if wait_span is trace.INVALID_SPAN
-            else [trace.Link(wait_span.get_span_context())],
+            links=[trace.Link(wait_span.get_span_context())] if has_wait_span else [],
         )
         _end_span(wait_span, "acquired")
         self._record_wait_metrics(event, "acquired")

@@ -231,7 +231,8 @@ def _run(args: argparse.Namespace) -> int:
         if args.cron is None and (args.timezone is not None or args.misfire_grace is not None):
             raise ValueError("--timezone and --misfire-grace require --cron")
         is_periodic = args.every is not None or args.cron is not None
-        target = (_build_periodic_job_runner if is_periodic else _build_lock)(client, args)
+        build_target = _build_periodic_job_runner if is_periodic else _build_lock
+        target = build_target(client, args)
     except (TypeError, ValueError) as error:
         raise UsageError(str(error)) from None
     from aiodlock.cli.run.signals import interrupt_process_group

@@ -289,7 +289,6 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         background until they finish or reach the client's `request_timeout`.
         """
         was_released, contender.is_released = contender.is_released, True
-
         round_: VotingRound[ReleaseResult] = VotingRound(len(self._nodes), timeout)
         for index, node_state in enumerate(contender.node_states):
             node_state.cancel_acquire()
