@@ -19,7 +19,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from aiodlock import Lease, LeaseLostError, LockClient, sync
-from aiodlock.fastapi import Locked, _make_lease_dependency, install
+from aiodlock.fastapi import Locked, install
 from aiodlock.testing import LockServer, lose_lease
 from tests.conftest import MakeClient
 from tests.integrations.fastapi_apps import PassThroughMiddleware, asgi_client, create_app
@@ -70,7 +70,6 @@ def counter() -> Counter:
 
 @pytest.fixture
 def app(locks: LockClient) -> FastAPI:
-    _make_lease_dependency.cache_clear()  # A cached dependency would hide a mutation.
     return create_app(locks)
 
 

@@ -59,8 +59,21 @@ class SourceMutation(NamedTuple):
             # `old` may start in the previous function, so locate the first changed character.
             unchanged = max(n for n in range(len(self.old)) if self.new.startswith(self.old[:n]))
             patch = _patch_module(Path(self.file), mutated, original.index(self.old) + unchanged)
-        with patch:
-            yield
+        try:
+            with patch:
+                _clear_caches()
+                yield
+        finally:
+            _clear_caches()
+
+
+def _clear_caches() -> None:
+    """Clear the caches of computed values, which would hide a mutation or outlive it."""
+    for module in _loaded_modules():
+        for value in tuple(vars(module).values()):
+            # An unbounded cache holds a singleton, such as a thread pool.
+            if inspect.getattr_static(value, "cache_parameters", dict)().get("maxsize"):
+                value.cache_clear()
 
 
 @contextmanager
