@@ -1,5 +1,5 @@
-"""Chaos tests: real processes contend for one lock on real servers while faults are injected.
+"""Chaos tests: real processes contend for locks on real servers while faults are injected.
 
-`python -m tests.chaos --seed 7 --seconds 120` runs every plan. To learn how the tests work, read
-`plans`, `worker` and `checker`.
+`python -m tests.chaos --seed 7` runs every plan. All plans share the `workload`, the `journal` and
+the `checker`. Each module in `backends` adds only its deployments and their faults.
 """

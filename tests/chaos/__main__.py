@@ -1,33 +1,36 @@
-"""Run chaos plans against real Redis servers and print a report for each plan."""
+"""Run chaos plans against real servers, and print a report for each plan."""
 
 from __future__ import annotations
 
 import argparse
-import asyncio
+import os
+import platform
 import random
-import shutil
 import sys
-import tempfile
 import traceback
 from pathlib import Path
 
-from tests.chaos.plans import PLANS, ChaosPlan
-from tests.chaos.report import format_report
-from tests.chaos.runner import run_plan
+from benchmarks.harness.environment import get_commit
+from benchmarks.report.markdown import replace_sections
+from tests.chaos.parallel import start_runs
+from tests.chaos.plans import PLANS
+from tests.chaos.report import format_report, format_summary
+from tests.chaos.runner import PlanResult, RunRequest
 
-MIN_PLAN_DURATION_S = 3.0
-"""Minimum duration of each plan, regardless of `--seconds`."""
+HOLDS_PER_FAULT = 20
+BASE_TIMEOUT_S, TIMEOUT_PER_FAULT_S = 900.0, 60.0
 
 
-def main() -> int:
+def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description=__doc__)
-    parser.add_argument(
-        "--seconds",
-        type=float,
-        default=180.0,
-        help="total duration of fault injection, divided among the plans",
-    )
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000), help="random seed")
+    parser.add_argument(
+        "--faults",
+        type=int,
+        default=100,
+        help=f"minimum number of faults and of lost leases in each plan, which also needs "
+        f"{HOLDS_PER_FAULT} holds per fault (default: %(default)s)",
+    )
     parser.add_argument(
         "--plan",
         nargs="+",
@@ -36,31 +39,45 @@ def main() -> int:
         metavar="NAME",
         help="plans to run: %(choices)s (default: all of them)",
     )
-    args = parser.parse_args()
+    parser.add_argument(
+        "--only", nargs="+", default=[], metavar="FAULT", help="inject only these types of fault"
+    )
+    parser.add_argument(
+        "--jobs",
+        type=int,
+        default=2 * (os.cpu_count() or 1),
+        help="number of plans to run at the same time (default: %(default)s)",
+    )
+    parser.add_argument("--page", type=Path, help="write the table of results to this page")
+    return parser.parse_args()
+
+
+def main() -> int:
+    args = parse_args()
+    # The plans start many workers. Cache bytecode so that each does not recompile everything.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    commit = get_commit()
     print(f"seed {args.seed}", flush=True)
-    seconds = max(MIN_PLAN_DURATION_S, args.seconds / len(args.plan))
-    plans = [PLANS[name] for name in args.plan]
-    failed = sum(not run_and_report(plan, args.seed, seconds) for plan in plans)
-    print(f"\n{len(plans) - failed} plans passed, {failed} failed (seed {args.seed})")
-    return failed
-
-
-def run_and_report(plan: ChaosPlan, seed: int, seconds: float) -> bool:
-    """Run a plan, print its report and return whether it passed. Keep the journals if not."""
-    folder = Path(tempfile.mkdtemp(prefix=f"aiodlock-{plan.name}-"))
-    passed = False
-    try:
-        result = asyncio.run(run_plan(plan, seed=seed, seconds=seconds, folder=folder))
-        print(format_report(result), flush=True)
-        passed = not result.problems
-    except Exception:
-        print(f"\n{plan.name}: FAILED:\n{traceback.format_exc()}", flush=True)
-    finally:
-        if passed:
-            shutil.rmtree(folder)
-        else:
-            print(f"  the journals are in {folder}", flush=True)
-    return passed
+    goals = args.faults, HOLDS_PER_FAULT * args.faults, args.faults
+    # Start the slowest plans first.
+    names = sorted(args.plan, key=lambda name: -PLANS[name].deployment.expiry_s)
+    requests = [RunRequest(name, args.seed, tuple(args.only), *goals) for name in names]
+    results: dict[str, PlanResult] = {}
+    with start_runs(requests, min(args.jobs, len(requests))) as runs:
+        for name, run in zip(names, runs, strict=True):
+            try:
+                results[name] = run.get(BASE_TIMEOUT_S + TIMEOUT_PER_FAULT_S * args.faults)
+                print(format_report(results[name]), flush=True)
+            except Exception:
+                print(f"\n{name}: FAILED:\n{traceback.format_exc()}", flush=True)
+    if len(results) < len(names):
+        return 1
+    ordered = [results[name] for name in args.plan]
+    summary = format_summary(ordered, commit=commit, python=platform.python_version())
+    print(f"\n{summary}")
+    if args.page:
+        replace_sections(args.page, {"chaos": summary})
+    return int(any(result.problems for result in ordered))
 
 
 if __name__ == "__main__":

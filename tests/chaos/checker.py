@@ -1,292 +1,321 @@
-"""Checks the workers' journals against the guarantees in docs/concepts/safety.md."""
+"""Checks the history of a run against the guarantees in docs/concepts/safety.md.
+
+The checks are the same for every backend. Wherever a check limits a duration, it first subtracts
+the time for which the workers' event loops did not run, so a busy machine causes no violation.
+"""
 
 from __future__ import annotations
 
+import bisect
 import itertools
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from operator import attrgetter
 
-from tests.chaos.faults import InjectedFault
-from tests.chaos.fenced_counter import CounterState
-from tests.chaos.journal import NEVER_NS, HoldInterval, WaitInterval, WorkerLog
-from tests.chaos.worker import MAX_SLOW_SECTION_S, waits_indefinitely
-from tests.chaos.worker_pool import TTLS_S
-from tests.support.internals import NS_PER_S, _clock
+from tests.chaos.history import Permits, RunHistory
+from tests.chaos.journal import NEVER_NS, HoldInterval
+from tests.chaos.workload import PERMITS, STYLES, select_tasks
+from tests.support.internals import NS_PER_S
 
-WAITER_TTL_S = _clock.compute_waiter_ttl(max(TTLS_S))
-# The liveness bound after a holder or waiter dies, excluding the round trip.
-MAX_RECOVERY_S = max(*TTLS_S, WAITER_TTL_S) + 2 * _clock.compute_poll_interval(WAITER_TTL_S)
-SLACK_S = 1.5
-"""Allowance for a busy machine, added to bounds for which loop lag is not measured."""
+REPEAT_CANCEL_AFTER_S = 5.0
+"""The documented time after which aiodlock cancels a former holder's block again."""
+STOP_SLACK_S = 0.25
+"""Allowance for one step of a body, and for stalls that are too short to be recorded."""
+PROGRESS_SLACK_S = 1.5
+"""Allowance for round trips, and for a request that was in flight when a fault ended."""
 CLOCK_SLACK_NS = NS_PER_S // 50
 """Allowance for wall clock adjustments during a run."""
-NOTIFICATION_SLACK_S = 0.25
-"""Maximum delay in notifying a holder of a lost lease, excluding event loop lag."""
 
 REVOKED_REASONS = ("lost:STOLEN", "lost:DELETED")
 
 
-@dataclass
-class RunHistory:
-    """Everything recorded during a run.
+@dataclass(frozen=True)
+class CheckResult:
+    """The violations and statistics of a run.
 
     Attributes:
-        injected: The injected faults, in order.
-        faults_ended_ns: The time at which fault injection stopped.
-        stuck: Workers that did not exit on request.
-        leftovers: Keys that remained in Redis.
-        wall_offset_ns: The wall clock minus the clock used in the journals.
+        data_loss_overlaps: Holders whose lock went to another client during their lease, after a
+            fault that permits this.
+        former_holder_overlaps: Holders whose lock went to another client after their lease, while
+            they were still paused or ignoring a cancellation.
+        longest_stop_s: The longest time that a body ran after losing its lease, without pauses.
+        longest_gap_s: The longest time between faults for which a lock was unused.
     """
 
-    injected: list[InjectedFault]
-    logs: list[WorkerLog]
-    resource: CounterState
-    started_ns: int
-    faults_ended_ns: int
-    settled_ns: int
-    stuck: list[int] = field(default_factory=list)
-    leftovers: list[str] = field(default_factory=list)
-    wall_offset_ns: int = 0
-
-    @property
-    def holds(self) -> list[HoldInterval]:
-        holds = (hold for log in self.logs for hold in log.holds)
-        return sorted(holds, key=lambda hold: hold.enter_ns)
-
-    @property
-    def waits(self) -> list[WaitInterval]:
-        return [wait for log in self.logs for wait in log.waits]
-
-
-@dataclass
-class CheckResult:
     violations: list[str]
-    grants: int
-    overlaps_allowed: int
-    overlaps_forbidden: int
-    longest_overlap_s: float
+    holds: int
+    lost_leases: int
+    data_loss_overlaps: int
+    former_holder_overlaps: int
+    longest_stop_s: float
     longest_gap_s: float
-    longest_wait_s: float
-    max_notification_delay_s: float
     outcomes: Counter[str]
-    resource: CounterState
 
 
 def check_history(history: RunHistory) -> CheckResult:
     holds = history.holds
-    pairs = list(find_overlaps(holds))
-    forbidden = [pair for pair in pairs if not is_overlap_allowed(*pair, history)]
-    late = [(notification_delay_s(hold, history.logs), hold) for hold in holds]
-    gaps = list(find_idle_gaps(history))
+    after_lease = {
+        rival
+        for hold, rivals in find_overlaps(holds, attrgetter("stopped_ns"))
+        for rival in rivals
+        if rival.leave_ns <= hold.enter_ns
+    }
+    during_lease = {
+        rival
+        for hold, rivals in find_overlaps(holds, attrgetter("leave_ns"))
+        for rival in rivals
+        if _is_overlap_permitted(rival, hold, history)
+    }
     return CheckResult(
-        violations=[
-            *(f"two holders at once: {_format_pair(history, *pair)}" for pair in forbidden),
-            *(
-                f"notified {seconds:.2f} s after the deadline: {_format_hold(history, hold)}"
-                for seconds, hold in late
-                if seconds > NOTIFICATION_SLACK_S
-            ),
-            *(
-                f"the lock was not acquired for {seconds:.2f} s from {_format_time(history, since)}"
-                for since, seconds in gaps
-                if seconds > MAX_RECOVERY_S + SLACK_S
-            ),
-            *find_violations(history),
-        ],
-        grants=len(holds),
-        overlaps_allowed=len(pairs) - len(forbidden),
-        overlaps_forbidden=len(forbidden),
-        longest_overlap_s=max((_overlap_s(*pair) for pair in pairs), default=0.0),
-        longest_gap_s=max((seconds for _, seconds in gaps), default=0.0),
-        longest_wait_s=max(measure_recovery_waits(history).values(), default=0.0),
-        max_notification_delay_s=max((seconds for seconds, _ in late), default=0.0),
+        violations=[violation for check in CHECKS for violation in check(history)],
+        holds=len(holds),
+        lost_leases=sum(hold.was_lost for hold in holds),
+        data_loss_overlaps=len(during_lease),
+        former_holder_overlaps=len(after_lease - during_lease),
+        longest_stop_s=max((measure_stop_s(hold, history) for hold in holds), default=0.0),
+        longest_gap_s=max((seconds for _, _, seconds in find_idle_gaps(history)), default=0.0),
         outcomes=sum((log.outcomes for log in history.logs), Counter()),
-        resource=history.resource,
     )
 
 
-def find_violations(history: RunHistory) -> Iterator[str]:
-    """Yield the violations in the grants, the workers, the counter and the leftover keys."""
-    for pair in find_token_regressions(history.holds, history.injected):
-        yield f"fencing token did not increase: {_format_pair(history, *pair)}"
-    for hold in find_revoked(history.holds, history.injected):
-        yield f"lease revoked before its deadline: {_format_hold(history, hold)}"
-    for hold in history.holds:
-        if hold.end_reason == "open":
-            yield f"critical section never ended: {_format_hold(history, hold)}"
-    if not history.holds:
-        yield "the lock was never acquired"
-    yield from find_starved_tasks(history)
-    for log in history.logs:
-        yield from (f"worker {log.worker}: {error}" for error in log.errors)
-    yield from (f"worker {number} did not exit" for number in history.stuck)
-    yield from (f"leftover key: {key}" for key in history.leftovers)
-    if history.resource.lost_updates:
-        yield f"the claim-first counter lost {history.resource.lost_updates} updates"
+# Mutual exclusion
 
 
-def find_overlaps(holds: Iterable[HoldInterval]) -> Iterator[tuple[HoldInterval, HoldInterval]]:
-    """Yield each pair of overlapping intervals. `holds` must be sorted by entry time."""
+def check_mutual_exclusion(history: RunHistory) -> Iterator[str]:
+    for hold, rivals in find_overlaps(history.holds, attrgetter("leave_ns")):
+        rivals = [rival for rival in rivals if not _is_overlap_permitted(rival, hold, history)]
+        if len(rivals) >= _get_capacity(hold):
+            yield f"too many holders: {_describe(history, *rivals, hold)}"
+
+
+def find_overlaps(
+    holds: list[HoldInterval], get_end_ns: Callable[[HoldInterval], int]
+) -> Iterator[tuple[HoldInterval, list[HoldInterval]]]:
+    """Yield each hold that began while its lock had no room for it, and the holds in its way."""
     active: list[HoldInterval] = []
     for hold in holds:
-        active = [earlier for earlier in active if earlier.leave_ns > hold.enter_ns]
-        yield from ((earlier, hold) for earlier in active)
+        active = [earlier for earlier in active if get_end_ns(earlier) > hold.enter_ns]
+        rivals = [
+            earlier
+            for earlier in active
+            if earlier.style.lock == hold.style.lock
+            and not earlier.style.mode == hold.style.mode == "read"
+        ]
+        if len(rivals) >= _get_capacity(hold):
+            yield hold, rivals
         active.append(hold)
 
 
-def estimate_grant_ns(hold: HoldInterval, wall_offset_ns: int) -> int:
-    """Estimate when the server granted the lock, from the fencing token.
+def _get_capacity(hold: HoldInterval) -> int:
+    return PERMITS if hold.style.mode == "permit" else 1
 
-    The token is the server's wall clock time in microseconds. The holder learns of the grant later,
-    so the server may already have lost the key when the holder enters.
+
+def _is_overlap_permitted(first: HoldInterval, second: HoldInterval, history: RunHistory) -> bool:
+    """Return whether the server may have lost data between the two grants."""
+    since_ns, until_ns = sorted(_estimate_grant_ns(hold, history) for hold in (first, second))
+    return _is_permitted(history, since_ns - CLOCK_SLACK_NS, until_ns + CLOCK_SLACK_NS, "overlaps")
+
+
+def _estimate_grant_ns(hold: HoldInterval, history: RunHistory) -> int:
+    """Estimate when Redis granted the lock. No other backend has faults that permit overlaps.
+
+    The fencing token is the server's wall clock time in microseconds. The holder learns of the
+    grant later, so the server may already have lost the key when the holder enters.
     """
-    return min(hold.enter_ns, max(hold.requested_ns, _fencing_token(hold) * 1000 - wall_offset_ns))
+    token_ns = hold.fencing_token * 1000 - history.wall_offset_ns
+    return min(hold.enter_ns, max(hold.requested_ns, token_ns))
 
 
-def may_have_lost_data(injected: list[InjectedFault], since_ns: int, until_ns: int) -> bool:
-    """Return whether a fault may have deleted the lock key during the given period."""
+def _is_permitted(history: RunHistory, since_ns: int, until_ns: int, *permits: Permits) -> bool:
+    """Return whether a fault during the given period permits one of `permits`."""
     return any(
-        fault.fault_type.may_overlap and fault.end_ns >= since_ns and fault.begin_ns <= until_ns
-        for fault in injected
+        fault.permits in permits and fault.intersects(since_ns, until_ns)
+        for fault in history.injected
     )
 
 
-def is_overlap_allowed(first: HoldInterval, second: HoldInterval, history: RunHistory) -> bool:
-    """Return whether the server may have lost data between the two grants."""
-    older, newer = sorted((first, second), key=_fencing_token)
-    since_ns = estimate_grant_ns(older, history.wall_offset_ns) - CLOCK_SLACK_NS
-    until_ns = estimate_grant_ns(newer, history.wall_offset_ns) + CLOCK_SLACK_NS
-    return may_have_lost_data(history.injected, since_ns, until_ns)
+# Fencing
 
 
-def find_token_regressions(
-    holds: Iterable[HoldInterval], injected: list[InjectedFault]
-) -> Iterator[tuple[HoldInterval, HoldInterval]]:
-    """Yield (earlier, later) pairs of holds whose fencing tokens do not increase.
+def check_fencing_tokens(history: RunHistory) -> Iterator[str]:
+    """Report each hold whose token is not higher than that of a hold that was granted before it.
 
-    All servers in a run share one clock, so tokens must increase even if the counter key is lost.
+    All servers in a run share one clock, so tokens must increase even if a server loses its data.
     The only exception is a grant that was lost and overtaken while its reply was in flight.
     """
-    largest: HoldInterval | None = None
-    for hold in holds:
-        if (
-            largest is not None
-            and _fencing_token(hold) <= _fencing_token(largest)
-            and (
-                _fencing_token(hold) == _fencing_token(largest)
-                or not may_have_lost_data(injected, hold.requested_ns, hold.enter_ns)
-            )
-        ):
-            yield largest, hold
-        if largest is None or _fencing_token(hold) > _fencing_token(largest):
-            largest = hold
+    for lock in history.locks:
+        for earlier, hold in _pair_with_highest_predecessors(history.get_holds(lock)):
+            if hold.fencing_token == earlier.fencing_token or (
+                hold.fencing_token < earlier.fencing_token
+                and not _is_permitted(history, hold.requested_ns, hold.enter_ns, "overlaps")
+            ):
+                yield f"fencing token did not increase: {_describe(history, earlier, hold)}"
 
 
-def find_revoked(
-    holds: Iterable[HoldInterval], injected: list[InjectedFault]
-) -> Iterator[HoldInterval]:
-    for hold in holds:
-        # A release reports these reasons only if the lease deadline has not passed.
-        was_taken_after = (
-            hold.end_reason not in REVOKED_REASONS and hold.exit_reason in REVOKED_REASONS
-        )
-        was_taken = hold.end_reason in REVOKED_REASONS and hold.body_ended_ns < hold.deadline_ns
-        known_ns = hold.exit_ns if was_taken_after else hold.body_ended_ns
-        if (was_taken or was_taken_after) and not may_have_lost_data(
-            injected, hold.requested_ns, known_ns
-        ):
-            yield hold
+def _pair_with_highest_predecessors(
+    holds: list[HoldInterval],
+) -> Iterator[tuple[HoldInterval, HoldInterval]]:
+    """Yield (predecessor with the highest token, hold) for the holds of one lock.
+
+    Shared holds may begin in a different order than they were granted. A shared hold therefore
+    follows another one only if it was requested after the other had begun.
+    """
+    by_token = attrgetter("fencing_token")
+    highest = list(itertools.accumulate(holds, lambda *pair: max(pair, key=by_token)))
+    last_exclusive = -1
+    for index, hold in enumerate(holds):
+        if hold.style.is_shared:
+            begun = bisect.bisect_left(holds, hold.requested_ns, key=attrgetter("enter_ns"))
+            predecessor = max(last_exclusive, begun - 1)
+        else:
+            predecessor, last_exclusive = index - 1, index
+        if predecessor >= 0:
+            yield highest[predecessor], hold
 
 
-def notification_delay_s(hold: HoldInterval, logs: list[WorkerLog]) -> float:
-    """Return how long the body ran past its lease deadline, excluding event loop lag."""
-    if hold.body_ended_ns <= hold.deadline_ns or hold.end_reason in ("killed", "open"):
+def check_fenced_counters(history: RunHistory) -> Iterator[str]:
+    for lock, counter in history.counters.items():
+        if counter.lost_updates:
+            yield f"lost updates: {counter.lost_updates} on the fenced counter of {lock!r}"
+
+
+# Lost leases
+
+
+def check_revocations(history: RunHistory) -> Iterator[str]:
+    """Report each lease that a server took away before its deadline without losing data."""
+    for hold in history.holds:
+        if hold.end_reason in REVOKED_REASONS:
+            known_ns, is_revoked = hold.stopped_ns, hold.stopped_ns < hold.deadline_ns
+        else:  # A release or a cancellation has these reasons only before the deadline.
+            known_ns, is_revoked = hold.exit_ns, hold.exit_reason in REVOKED_REASONS
+        causes: list[Permits] = ["overlaps"]
+        if hold.style.mode != "exclusive":
+            causes.append("lost shared leases")
+        if is_revoked and not _is_permitted(history, hold.requested_ns, known_ns, *causes):
+            yield f"lease revoked before its deadline: {_describe(history, hold)}"
+
+
+def check_former_holders(history: RunHistory) -> Iterator[str]:
+    """Report each body that ran for longer than documented after it had lost its lease."""
+    for hold in history.holds:
+        limit_s = 0.0 if hold.style.body == "sleep" else REPEAT_CANCEL_AFTER_S
+        if (stop_s := measure_stop_s(hold, history)) > limit_s + STOP_SLACK_S:
+            yield f"former holder kept working for {stop_s:.2f} s: {_describe(history, hold)}"
+
+
+def measure_stop_s(hold: HoldInterval, history: RunHistory) -> float:
+    """Return how long the body ran after its lease was lost, excluding event loop lag."""
+    lost_ns = min(hold.deadline_ns, hold.noticed_ns)
+    # A killed worker could not record its last pause.
+    if hold.stopped_ns <= lost_ns or hold.end_reason == "killed":
         return 0.0
-    lag_ns = logs[hold.worker].lag_ns(hold.deadline_ns, hold.body_ended_ns)
-    return max(0, hold.body_ended_ns - hold.deadline_ns - lag_ns) / NS_PER_S
+    lag_ns = history.logs[hold.worker].lag_ns(lost_ns, hold.stopped_ns)
+    return (hold.stopped_ns - lost_ns - lag_ns) / NS_PER_S
 
 
-def find_idle_gaps(history: RunHistory) -> Iterator[tuple[int, float]]:
-    """Yield (start in ns, duration in s) for each period in which no live worker held the lock.
-
-    A period starts no earlier than the end of its last fault, because the lock may be unavailable
-    until then.
-    """
-    ends = sorted([history.started_ns, *(fault.end_ns for fault in history.injected)])
-    free_since = history.started_ns
-    for hold in [*history.holds, None]:
-        until_ns = history.settled_ns if hold is None else hold.enter_ns
-        since = max([free_since, *(end for end in ends if end < until_ns)])
-        if until_ns <= history.settled_ns and until_ns > since:
-            yield since, (until_ns - since) / NS_PER_S
-        if hold is not None:
-            free_since = max(free_since, min(hold.leave_ns, history.settled_ns))
+# Progress
 
 
-def measure_recovery_waits(history: RunHistory) -> dict[tuple[int, int], float]:
-    """Return each task's wait for its first grant after the last fault, in seconds.
-
-    Only tasks without a timeout are included. The keys are (worker, task).
-    """
-    first: dict[tuple[int, int], float] = {}
-    for wait in sorted(history.waits, key=lambda wait: wait.end_ns):
-        task_id = (wait.worker, wait.task)
-        if (
-            waits_indefinitely(wait.task)
-            and wait.was_granted
-            and wait.end_ns > history.faults_ended_ns
-        ):
-            first.setdefault(
-                task_id, (wait.end_ns - max(history.faults_ended_ns, wait.start_ns)) / NS_PER_S
+def check_progress(history: RunHistory) -> Iterator[str]:
+    for lock, since_ns, seconds in find_idle_gaps(history):
+        if seconds > history.recovery_s + PROGRESS_SLACK_S:
+            yield (
+                f"no progress: {lock!r} was unused for {seconds:.2f} s from "
+                f"{_format_time(history, since_ns)}; {_list_faults(history, since_ns, since_ns)}"
             )
-    return first
 
 
-def find_starved_tasks(history: RunHistory) -> Iterator[str]:
-    """Report tasks without a timeout that waited longer than one turn for every other task."""
-    live_workers = [log.worker for log in history.logs if log.is_closed]
-    bound_s = MAX_RECOVERY_S + SLACK_S + len(history.logs) * len(TTLS_S) * MAX_SLOW_SECTION_S
-    waited = measure_recovery_waits(history)
-    tasks = {wait.task for wait in history.waits if waits_indefinitely(wait.task)}
-    for task_id in itertools.product(live_workers, tasks):
-        label = f"worker {task_id[0]}, task {task_id[1]}"
-        if task_id not in waited:
-            yield f"{label} never acquired the lock after the last fault"
-        elif waited[task_id] > bound_s:
-            yield f"{label} waited {waited[task_id]:.1f} s after the last fault"
+def find_idle_gaps(history: RunHistory) -> Iterator[tuple[str, int, float]]:
+    """Yield (lock, start in ns, duration in s) for each period with no holder and no fault."""
+    for lock in history.locks:
+        spans = [hold.span_ns for hold in history.get_holds(lock)]
+        spans += [(fault.begin_ns, fault.end_ns) for fault in history.injected]
+        since_ns = history.started_ns
+        for begin_ns, end_ns in sorted([*spans, (history.finish_ns, NEVER_NS)]):
+            # Ordinary hand-offs are left out, because measuring their lag would be slow.
+            if begin_ns - since_ns > NS_PER_S // 2:
+                yield lock, since_ns, _measure_without_lag_s(history, since_ns, begin_ns)
+            since_ns = max(since_ns, end_ns)
 
 
-def _fencing_token(hold: HoldInterval) -> int:
-    assert hold.fencing_token is not None
-    return hold.fencing_token
+def check_starvation(history: RunHistory) -> Iterator[str]:
+    """Report each task that did not get its lock in time after the last fault.
+
+    By then, only the critical sections that are already running can be slow.
+    """
+    limit_s = history.recovery_s + history.max_section_s + REPEAT_CANCEL_AFTER_S + PROGRESS_SLACK_S
+    live_logs = [log for log in history.logs if not log.was_killed]
+    for log, task in itertools.product(live_logs, select_tasks(history.locks)):
+        label = f"starved: worker {log.worker} task {task}"
+        entries_ns = (hold.enter_ns for hold in log.holds if hold.task == task)
+        enter_ns = next((instant for instant in entries_ns if instant > history.finish_ns), None)
+        if enter_ns is None:
+            yield f"{label} never acquired its lock after the last fault"
+        elif STYLES[task].waits_indefinitely:
+            waited_s = _measure_without_lag_s(history, history.finish_ns, enter_ns)
+            if waited_s > limit_s:
+                yield f"{label} waited {waited_s:.1f} s after the last fault"
 
 
-def _overlap_s(first: HoldInterval, second: HoldInterval) -> float:
-    return (min(first.leave_ns, second.leave_ns) - second.enter_ns) / NS_PER_S
+def _measure_without_lag_s(history: RunHistory, since_ns: int, until_ns: int) -> float:
+    lag_ns = max(log.lag_ns(since_ns, until_ns) for log in history.logs)
+    return (until_ns - since_ns - lag_ns) / NS_PER_S
 
 
-def _format_pair(history: RunHistory, first: HoldInterval, second: HoldInterval) -> str:
-    nearby_faults = [
-        f"{fault.fault_type.name} {_format_time(history, fault.begin_ns)} "
+# Cleanup
+
+
+def check_cleanup(history: RunHistory) -> Iterator[str]:
+    """Report what the workers left unfinished or left behind, and their unexpected errors."""
+    for log in history.logs:
+        for hold in log.holding.values():
+            yield f"critical section never ended: {_describe(history, hold)}"
+        yield from (f"error in worker {log.worker}: {error}" for error in log.errors)
+        if not log.was_killed and "closed" not in log.stages:
+            yield f"did not exit: worker {log.worker}"
+    yield from (f"left behind: {leftover}" for leftover in history.leftovers)
+
+
+CHECKS = (
+    check_mutual_exclusion,
+    check_fencing_tokens,
+    check_fenced_counters,
+    check_revocations,
+    check_former_holders,
+    check_progress,
+    check_starvation,
+    check_cleanup,
+)
+
+
+def _describe(history: RunHistory, *holds: HoldInterval) -> str:
+    descriptions = []
+    for hold in holds:
+        times = {
+            "requested": hold.requested_ns,
+            "entered": hold.enter_ns,
+            "deadline": hold.deadline_ns,
+            "stopped": hold.stopped_ns,
+        }
+        descriptions.append(
+            f"worker {hold.worker} task {hold.task} token {hold.fencing_token} ("
+            + "".join(f"{event} {_format_time(history, ns)}, " for event, ns in times.items())
+            + f"{hold.exit_reason or hold.end_reason})"
+        )
+    faults = _list_faults(history, holds[0].enter_ns, holds[-1].leave_ns)
+    return "; ".join([*descriptions, faults])
+
+
+def _list_faults(history: RunHistory, since_ns: int, until_ns: int) -> str:
+    nearby = [
+        f"{fault.name} {_format_time(history, fault.begin_ns)} "
         f"to {_format_time(history, fault.end_ns)}"
         for fault in history.injected
-        if fault.begin_ns < second.leave_ns and fault.end_ns > first.enter_ns - NS_PER_S
+        if fault.intersects(since_ns - NS_PER_S, until_ns)
     ]
-    return (
-        f"{_format_hold(history, first)}; {_format_hold(history, second)}; faults: {nearby_faults}"
-    )
-
-
-def _format_hold(history: RunHistory, hold: HoldInterval) -> str:
-    return (
-        f"worker {hold.worker} task {hold.task} from {_format_time(history, hold.enter_ns)} "
-        f"to {_format_time(history, hold.leave_ns)} token {hold.fencing_token} ({hold.end_reason}, "
-        f"granted {_format_time(history, estimate_grant_ns(hold, history.wall_offset_ns))}, "
-        f"deadline {_format_time(history, hold.deadline_ns)}, "
-        f"body ended {_format_time(history, hold.body_ended_ns)}, "
-        f"requested {_format_time(history, hold.requested_ns)})"
-    )
+    return f"faults: {nearby}"
 
 
 def _format_time(history: RunHistory, instant_ns: int) -> str:

@@ -5,56 +5,68 @@ from __future__ import annotations
 import dataclasses
 import json
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Self
 
-from redis.asyncio import Redis, RedisCluster
+from redis.asyncio import RedisCluster
+from redis.asyncio.cluster import ClusterNode
+from redis.asyncio.sentinel import Sentinel
 
 from aiodlock import LockClient
 
+HOST = "127.0.0.1"
 REQUEST_TIMEOUT_S = 0.6
 
 
 @dataclass(frozen=True)
-class ServerAddresses:
-    """How to reach the servers. Exactly one of the attributes is set.
+class ClientConfig:
+    """How a worker creates a lock client.
 
     Attributes:
-        urls: One URL for each client in a worker process.
-        sentinels: Ports of the Sentinels.
-        cluster: Ports of the cluster nodes.
+        target: "redlock", "cluster", "sentinel:<service>", or a URL with `{hosts}` in it.
+        ports: The servers that the client is configured with.
+        options: Options for the `LockClient`.
+        routes: For a client behind proxies, the port of each server and the port of its proxy.
     """
 
-    urls: tuple[str, ...] = ()
-    sentinels: tuple[int, ...] = ()
-    cluster: tuple[int, ...] = ()
+    target: str
+    ports: list[int]
+    options: dict[str, Any] = field(default_factory=dict)
+    routes: list[tuple[int, int]] = field(default_factory=list)
 
-    async def open_clients(self, stack: AsyncExitStack, label: str) -> list[LockClient]:
-        clients: list[LockClient] = []
-        for number in range(2):
-            options: dict[str, Any] = {
-                "label": f"{label}.{number}",
-                "request_timeout": REQUEST_TIMEOUT_S,
-            }
-            if self.urls:
-                client = LockClient.from_url(self.urls[number % len(self.urls)], **options)
-            else:
-                client = LockClient(await self._open_redis(stack), **options)
-            clients.append(await stack.enter_async_context(client))
-        return clients
+    async def open(self, stack: AsyncExitStack, label: str) -> LockClient:
+        options = {"label": label, "request_timeout": REQUEST_TIMEOUT_S, **self.options}
+        addresses = [self._route((HOST, port)) for port in self.ports]
+        hosts = [f"{host}:{port}" for host, port in addresses]
+        if self.target == "redlock":
+            client = LockClient.redlock([f"redis://{host}" for host in hosts], **options)
+        elif self.target == "cluster":
+            nodes = [ClusterNode(*address) for address in addresses]
+            cluster = RedisCluster(startup_nodes=nodes, address_remap=self._route)
+            stack.push_async_callback(cluster.aclose)
+            client = LockClient(cluster, **options)
+        elif self.target.startswith("sentinel:"):
+            manager = self._create_sentinel_client(addresses)
+            primary = manager.master_for(self.target.removeprefix("sentinel:"))
+            for redis in (primary, *manager.sentinels):
+                stack.push_async_callback(redis.aclose)
+            client = LockClient(primary, **options)
+        else:
+            client = LockClient.from_url(self.target.format(hosts=",".join(hosts)), **options)
+        return await stack.enter_async_context(client)
 
-    async def _open_redis(self, stack: AsyncExitStack) -> Redis | RedisCluster:
-        # These slow imports (pytest and TLS support) would double every worker's startup time.
-        from aiodlock.testing import lock_server
-        from tests.support.servers.redis import LocalCluster, SentinelDeployment
+    def _route(self, address: tuple[str, int]) -> tuple[str, int]:
+        port = int(address[1])
+        return HOST, dict(self.routes).get(port, port)
 
-        ports = self.sentinels or self.cluster
-        servers = [lock_server("--port", str(port)) for port in ports]
-        if self.sentinels:
-            return await stack.enter_async_context(SentinelDeployment([], list(servers)).client())
-        redis = LocalCluster(list(servers), []).client()
-        stack.push_async_callback(redis.aclose)
-        return redis
+    def _create_sentinel_client(self, addresses: list[tuple[str, int]]) -> Sentinel:
+        route = self._route
+
+        class RoutedSentinel(Sentinel):
+            async def discover_master(self, service_name: str) -> tuple[str, int]:
+                return route(await super().discover_master(service_name))
+
+        return (RoutedSentinel if self.routes else Sentinel)(addresses)
 
 
 @dataclass(frozen=True)
@@ -62,18 +74,27 @@ class WorkerConfig:
     """The configuration of one worker process.
 
     Attributes:
-        folder: The directory for the journal and the fenced counter.
+        clients: The client that connects directly, and the client behind the proxies.
+        data_url: A Redis server for the critical sections to call. No fault affects it.
+        folder: The directory for the journal and the fenced counters.
         seed: The random seed, which is combined with the worker's number.
-        ttl: The lock's TTL in seconds.
+        tasks: The tasks to run, as indexes into `workload.STYLES`.
+        ttls_s: The TTLs in use. The worker's number selects one of them.
+        bug: A deliberate bug, as the fields of a `SourceMutation`.
     """
 
-    servers: ServerAddresses
-    name: str
+    clients: list[ClientConfig]
+    data_url: str
     folder: str
-    number: int
     seed: int
-    tasks: int
-    ttl: float
+    tasks: list[int]
+    ttls_s: tuple[float, ...]
+    bug: tuple[str, str, str] | None = None
+    number: int = 0
+
+    @property
+    def ttl_s(self) -> float:
+        return self.ttls_s[self.number % len(self.ttls_s)]
 
     def to_json(self) -> str:
         return json.dumps(dataclasses.asdict(self))
@@ -81,5 +102,4 @@ class WorkerConfig:
     @classmethod
     def from_json(cls, text: str) -> Self:
         fields = json.loads(text)
-        servers = {key: tuple(value) for key, value in fields.pop("servers").items()}
-        return cls(servers=ServerAddresses(**servers), **fields)
+        return cls([ClientConfig(**client) for client in fields.pop("clients")], **fields)

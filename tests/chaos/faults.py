@@ -1,348 +1,231 @@
-"""Faults for the chaos tests. Each fault is a coroutine that returns when the fault ends."""
+"""Faults that apply to every backend. Each is a coroutine that returns when the fault ends."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
-from typing import Literal
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Generic, Literal, TypeVar
 
 from aiodlock.testing import LockServer
-from tests.chaos.journal import HoldInterval, WaitInterval, now_ns
-from tests.chaos.worker import is_proxied
-from tests.chaos.worker_pool import TTLS_S, ChaosWorker, WorkerPool
-from tests.support.internals import NS_PER_S, _keys
-from tests.support.proxy import ChaosProxy, FaultRule
-from tests.support.servers.redis import (
-    HOST,
-    LocalCluster,
-    SentinelDeployment,
-    ensure_running,
-    execute_command,
-    get_info,
-    kill_or_pause,
-    lock_slot,
-    wait_until_healthy,
-)
+from tests.chaos.deployment import Deployment
+from tests.chaos.history import ALL, NOBODY, PROXIED, FaultScope, InjectedFault, Permits
+from tests.chaos.journal import HoldInterval, now_ns
+from tests.chaos.worker import CANCEL_STORM_S
+from tests.chaos.worker_pool import ChaosWorker, WorkerPool, poll
+from tests.chaos.workload import is_proxied
+from tests.support.internals import NS_PER_S
 
-LONG_FAULT_S = max(TTLS_S) * 1.2
+D = TypeVar("D", bound=Deployment)
+Group = Literal["the leader", "a minority", "a majority", "all servers"]
+
 SHORT_FAULT_S = 0.3
-PROXY_FAULT_TIMEOUT_S = 1.0
-TARGET_HOLDER_PROBABILITY = 0.7
-FIND_HOLDER_TIMEOUT_NS = 2 * NS_PER_S
-# Longer than a hand-off plus a short body, so that faults target a holder in a slow body. Otherwise
-# the key could name a waiter that has not confirmed its grant and has no lease to lose.
-FIND_HOLDER_POLL_S = 0.12
-FIND_HOLDER_ATTEMPTS = 20
-
-
-@dataclass(frozen=True)
-class FaultScope:
-    """The clients that a fault affected.
-
-    Attributes:
-        worker: If set, only this worker was affected.
-        proxied: Only the clients behind the proxy were affected.
-        missed: The fault had no effect.
-        since_ns: When the fault began, if it first had to wait for a target.
-        was_holder: Redis listed the stopped worker as the holder, even if the worker did not know
-            yet.
-    """
-
-    worker: int | None = None
-    proxied: bool = False
-    missed: bool = False
-    since_ns: int = 0
-    was_holder: bool = False
-
-    def includes(self, interval: HoldInterval | WaitInterval) -> bool:
-        if self.missed or (self.proxied and not is_proxied(interval.task)):
-            return False
-        return self.worker is None or self.worker == interval.worker
-
-
-ALL, PROXIED, NOBODY = FaultScope(), FaultScope(proxied=True), FaultScope(missed=True)
+FIND_HOLDER_TIMEOUT_S = 3.0
+SLOW_HOLD_NS = NS_PER_S // 20
+"""A critical section that has run for this long is one of the slow ones."""
 
 
 @dataclass
-class ChaosEnvironment:
-    """The workers and servers of a run. The plan's topology decides which fields are set."""
+class ChaosEnvironment(Generic[D]):
+    """The servers and workers of a run."""
 
-    name: str
+    deployment: D
     pool: WorkerPool
     rng: random.Random
-    servers: list[LockServer]
-    proxy: ChaosProxy | None = None
-    sentinel: SentinelDeployment | None = None
-    cluster: LocalCluster | None = None
-    keys: _keys.LockKeys = field(init=False)
 
-    def __post_init__(self) -> None:
-        self.keys = _keys.build_keys("aiodlock:", self.name)
+    def choose_long_s(self) -> float:
+        """Return a duration after which the servers have let a silent client's leases expire."""
+        return self.deployment.expiry_s * self.rng.uniform(1.0, 1.3)
 
-    @property
-    def active_proxy(self) -> ChaosProxy:
-        """The proxy through which every second client reaches the server."""
-        assert self.proxy is not None
-        return self.proxy
+    def choose_any_s(self) -> float:
+        """Return a duration that some leases may survive."""
+        return self.deployment.expiry_s * self.rng.uniform(0.1, 1.3)
 
-    @property
-    def server(self) -> LockServer:
-        [server] = self.servers
-        return server
+    async def choose_servers(self, group: Group) -> list[LockServer]:
+        if group == "all servers":
+            return self.deployment.servers
+        leader, voters = await self.deployment.get_leader(), self.deployment.voters
+        if group == "the leader":
+            return [leader]
+        if group == "a majority":
+            return self.rng.sample(voters, len(voters) // 2 + 1)
+        return self.rng.sample([voter for voter in voters if voter != leader], len(voters) // 2)
 
-    async def get_lock_value(self) -> str:
-        return str(await execute_command(self.server, "GET", self.keys.lock) or "")
+    async def find_slow_holder(
+        self, is_wanted: Callable[[HoldInterval], bool] = bool
+    ) -> HoldInterval | None:
+        """Wait for a slow critical section to be running, and return it."""
+        found: list[HoldInterval] = []
 
-    def find_worker(self, value: str, *, proxied: bool = False) -> ChaosWorker | None:
-        """Return the live worker that owns `value`. With `proxied`, match only proxied clients."""
-        number, _, client = value.partition(":")[0].removeprefix("w").partition(".")
-        if proxied and client != "1":
-            return None
-        return next((w for w in self.pool.live_workers if str(w.number) == number), None)
+        def find() -> list[HoldInterval]:
+            holds = filter(is_wanted, self.pool.find_holders())
+            found.extend(hold for hold in holds if hold.enter_ns < now_ns() - SLOW_HOLD_NS)
+            return found
 
-    async def get_holder(self) -> ChaosWorker | None:
-        return self.find_worker(await self.get_lock_value())
+        return self.rng.choice(found) if await poll(find, FIND_HOLDER_TIMEOUT_S) else None
 
-    async def wait_for_stable_holder(self, *, proxied: bool = False) -> ChaosWorker | None:
-        """Wait for a worker that holds the lock on two consecutive polls, or return None."""
-        deadline_ns, previous = now_ns() + FIND_HOLDER_TIMEOUT_NS, ""
-        while now_ns() < deadline_ns:
-            value = await self.get_lock_value()
-            worker = self.find_worker(value, proxied=proxied)
-            if worker is not None and value == previous:
-                return worker
-            previous = value
-            await asyncio.sleep(FIND_HOLDER_POLL_S)
-        return None
-
-    async def pause_victim(self) -> tuple[ChaosWorker, bool]:
-        """Pause a worker, usually the holder. Return it and whether it holds the lock."""
-        if self.rng.random() < TARGET_HOLDER_PROBABILITY:
-            for _ in range(FIND_HOLDER_ATTEMPTS):
-                if (worker := await self.wait_for_stable_holder()) is None:
-                    break
-                worker.pause()
-                if await self.get_holder() is worker:
-                    return worker, True
-                worker.resume()
-        worker = self.pool.random_worker()
-        worker.pause()
-        return worker, await self.get_holder() is worker
-
-
-FaultInjector = Callable[[ChaosEnvironment], Awaitable[FaultScope]]
+    async def choose_worker(self) -> ChaosWorker:
+        """Return a worker that holds a lock, or any worker if none does."""
+        if hold := await self.find_slow_holder():
+            return self.pool.workers[hold.worker]
+        return self.rng.choice(self.pool.live_workers)
 
 
 @dataclass(frozen=True)
 class FaultType:
+    """A kind of fault.
+
+    Attributes:
+        needs: What the fault must affect at least once for a run to count. "loss" means that a
+            holder must lose its lease.
+    """
+
     name: str
-    inject: FaultInjector
-    may_overlap: bool = False  # docs/concepts/safety.md allows two holders after this fault.
-    needs_holder: bool = True  # If False, affecting a waiter also counts as coverage.
-    needs_loss: bool = False  # Counts as covered only if a holder lost its lease.
+    inject: Callable[[ChaosEnvironment[Any]], Awaitable[FaultScope]]
+    permits: Permits = "nothing"
+    needs: Literal["client", "holder", "loss"] = "holder"
 
 
 @dataclass(frozen=True)
-class InjectedFault:
-    """The time span and scope of one injected fault."""
+class ChaosPlan:
+    """A deployment and the faults to inject into it. `title` labels it in the published table."""
 
-    fault_type: FaultType
-    begin_ns: int
-    end_ns: int
-    scope: FaultScope
-
-    def affects(self, interval: HoldInterval | WaitInterval) -> bool:
-        begin_ns, end_ns = interval_bounds(interval)
-        return self.scope.includes(interval) and begin_ns <= self.end_ns and end_ns >= self.begin_ns
+    name: str
+    title: str
+    deployment: type[Deployment]
+    fault_types: tuple[FaultType, ...]
 
 
-def interval_bounds(interval: HoldInterval | WaitInterval) -> tuple[int, int]:
-    return (
-        (interval.enter_ns, interval.leave_ns)
-        if isinstance(interval, HoldInterval)
-        else (interval.start_ns, interval.end_ns)
-    )
-
-
-async def inject_fault(fault_type: FaultType, env: ChaosEnvironment) -> InjectedFault:
-    """Inject a fault once all workers are ready, since a starting worker cannot be affected."""
+async def inject_fault(fault_type: FaultType, env: ChaosEnvironment[Any]) -> InjectedFault:
+    """Inject a fault once there is a holder to affect, and wait for the servers to recover."""
     await env.pool.wait_ready()
+    await env.find_slow_holder()
     begin_ns = now_ns()
     scope = await fault_type.inject(env)
-    return InjectedFault(fault_type, max(begin_ns, scope.since_ns), now_ns(), scope)
+    await env.deployment.wait_healthy()
+    begin_ns = max(begin_ns, scope.since_ns)
+    return InjectedFault(fault_type.name, fault_type.permits, begin_ns, now_ns(), scope)
 
 
 # Worker faults
 
 
-async def kill_worker(env: ChaosEnvironment) -> FaultScope:
-    worker, was_holder = await env.pause_victim()
+async def kill_worker(env: ChaosEnvironment[Deployment]) -> FaultScope:
+    worker = await env.choose_worker()
     since_ns = now_ns()
     worker.kill()
     env.pool.start_worker()
-    return FaultScope(worker=worker.number, since_ns=since_ns, was_holder=was_holder)
+    return FaultScope(worker=worker.number, since_ns=since_ns)
 
 
-async def pause_worker(max_duration_s: float, env: ChaosEnvironment) -> FaultScope:
-    worker, was_holder = await env.pause_victim()
+async def pause_worker(env: ChaosEnvironment[Deployment]) -> FaultScope:
+    return await _pause(await env.choose_worker(), env.choose_any_s())
+
+
+async def pause_stubborn_holder(env: ChaosEnvironment[Deployment]) -> FaultScope:
+    """Make a body that swallows cancellations lose its lease."""
+    if hold := await env.find_slow_holder(lambda hold: hold.style.body == "stubborn"):
+        return await _pause(env.pool.workers[hold.worker], env.choose_long_s())
+    return FaultScope(missed=True, since_ns=now_ns())
+
+
+async def _pause(worker: ChaosWorker, duration_s: float) -> FaultScope:
     since_ns = now_ns()
-    await asyncio.sleep(max_duration_s * env.rng.uniform(0.8, 1.0))
+    worker.pause()
+    await asyncio.sleep(duration_s)
     worker.resume()
-    return FaultScope(worker=worker.number, since_ns=since_ns, was_holder=was_holder)
+    return FaultScope(worker=worker.number, since_ns=since_ns)
+
+
+async def cancel_tasks(env: ChaosEnvironment[Deployment]) -> FaultScope:
+    env.pool.broadcast("cancel")
+    await asyncio.sleep(CANCEL_STORM_S)
+    return ALL
 
 
 # Server faults
 
 
-async def pause_server(max_duration_s: float, env: ChaosEnvironment) -> FaultScope:
-    await env.wait_for_stable_holder()
-    since_ns = now_ns()
-    env.server.pause()
-    try:
-        await asyncio.sleep(max_duration_s * env.rng.uniform(0.8, 1.0))
-    finally:
-        env.server.resume()
-    return FaultScope(since_ns=since_ns)
-
-
-async def restart_server(env: ChaosEnvironment) -> FaultScope:
-    """Kill and restart the server on the same port. The plan decides whether data persists."""
-    await env.wait_for_stable_holder()
-    since_ns = now_ns()
-    env.server.kill()
-    await asyncio.sleep(env.rng.uniform(0, SHORT_FAULT_S))
-    env.server.restart()
-    return FaultScope(since_ns=since_ns)
-
-
-async def flush_scripts(env: ChaosEnvironment) -> FaultScope:
-    await execute_command(env.server, "SCRIPT", "FLUSH")
+async def freeze_servers(group: Group, env: ChaosEnvironment[Deployment]) -> FaultScope:
+    servers = await env.choose_servers(group)
+    for server in servers:
+        server.pause()
+    await asyncio.sleep(env.choose_long_s())
+    for server in servers:
+        server.resume()
     return ALL
 
 
-async def kill_connections(env: ChaosEnvironment) -> FaultScope:
-    for client_type in env.rng.choice([("NORMAL",), ("PUBSUB",), ("NORMAL", "PUBSUB")]):
-        await execute_command(env.server, "CLIENT", "KILL", "TYPE", client_type)
+async def kill_servers(group: Group, env: ChaosEnvironment[Deployment]) -> FaultScope:
+    await _kill_and_restart(env.deployment, await env.choose_servers(group), env.choose_any_s())
     return ALL
 
 
-async def flush_all(env: ChaosEnvironment) -> FaultScope:
-    await execute_command(env.server, "FLUSHALL")
+async def restart_in_turn(env: ChaosEnvironment[Deployment]) -> FaultScope:
+    voters = env.deployment.voters
+    for server in env.rng.sample(voters, len(voters)):
+        await _kill_and_restart(env.deployment, [server], 0)
+        await env.deployment.wait_healthy()
     return ALL
 
 
-async def delete_keys(env: ChaosEnvironment) -> FaultScope:
-    """Delete the lock key and a random subset of its auxiliary keys."""
-    others = [env.keys.fence, env.keys.queue, env.keys.alive]
-    side_keys = env.rng.sample(others, env.rng.randrange(4))
-    return ALL if await execute_command(env.server, "DEL", env.keys.lock, *side_keys) else NOBODY
+async def _kill_and_restart(
+    deployment: Deployment, servers: list[LockServer], downtime_s: float
+) -> None:
+    for server in servers:
+        server.kill()
+    await asyncio.sleep(max(downtime_s, deployment.restart_delay_s))
+    await asyncio.gather(*map(deployment.restart, servers))
 
 
-async def evict(env: ChaosEnvironment) -> FaultScope:
-    """Lower `maxmemory` until the server evicts the lock key."""
-
-    async def count_evicted() -> int:
-        return int((await get_info(env.server, "stats"))["evicted_keys"])
-
-    before = await count_evicted()
-    await execute_command(
-        env.server, "CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", 1
-    )
-    for _ in range(200):
-        if not await execute_command(env.server, "EXISTS", env.keys.lock):
-            break
-    await execute_command(env.server, "CONFIG", "SET", "maxmemory", 0)
-    return ALL if await count_evicted() > before else NOBODY
+# Network faults, which affect the clients behind the proxies
 
 
-# Network faults, injected by the proxy
-
-
-async def reset_connections(env: ChaosEnvironment) -> FaultScope:
-    """Reset the command connections, the subscriber connections, or both."""
-    connection_types: list[Literal["commands", "inbox"] | None] = [None, "commands", "inbox"]
-    return (
-        PROXIED if env.active_proxy.kill_connections(env.rng.choice(connection_types)) else NOBODY
-    )
-
-
-async def half_open_subscribers(env: ChaosEnvironment) -> FaultScope:
-    return PROXIED if env.active_proxy.half_open_subscribers() else NOBODY
-
-
-async def black_hole(env: ChaosEnvironment) -> FaultScope:
-    """Block all traffic for up to `LONG_FAULT_S`, then either drop it or deliver it at once."""
-    await env.wait_for_stable_holder(proxied=True)
+async def cut_off(group: Group, env: ChaosEnvironment[Deployment]) -> FaultScope:
+    """Block the traffic to some servers, then either drop it or deliver it late."""
+    await env.find_slow_holder(lambda hold: is_proxied(hold.worker, hold.task))
     since_ns = now_ns()
-    env.active_proxy.black_hole()
-    try:
-        await asyncio.sleep(LONG_FAULT_S * env.rng.uniform(0.2, 1.0))
-    finally:
-        env.active_proxy.heal(deliver=env.rng.random() < 0.5)
+    proxies = [env.deployment.proxies[server] for server in await env.choose_servers(group)]
+    for proxy in proxies:
+        proxy.black_hole()
+    await asyncio.sleep(env.choose_long_s())
+    for proxy in proxies:
+        proxy.heal(deliver=env.rng.random() < 0.5)
     return FaultScope(proxied=True, since_ns=since_ns)
 
 
-async def inject_proxy_fault(
-    start_fault: Callable[[ChaosProxy, float], FaultRule], env: ChaosEnvironment
-) -> FaultScope:
-    """Apply a proxy rule until it is exhausted or `PROXY_FAULT_TIMEOUT_S` has passed.
-
-    `start_fault` receives a random delay in seconds, which may exceed the request timeout.
-    """
-    fault = start_fault(env.active_proxy, env.rng.uniform(0.1, 1.2))
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(PROXY_FAULT_TIMEOUT_S):
-            await fault.exhausted.wait()
-    if fault.hits:
-        await asyncio.sleep(fault.seconds)
-    env.active_proxy.heal()
-    return PROXIED if fault.hits else NOBODY
+async def reset_connections(env: ChaosEnvironment[Deployment]) -> FaultScope:
+    count = sum(proxy.kill_connections() for proxy in env.deployment.proxies.values())
+    return PROXIED if count else NOBODY
 
 
-# Sentinel faults
+def freeze(group: Group) -> FaultType:
+    return FaultType(f"freeze {group}", partial(freeze_servers, group))
 
 
-async def fail_over(env: ChaosEnvironment) -> FaultScope:
-    """Run a planned failover while the master and the replica are both healthy."""
-    assert env.sentinel is not None
-    master = await env.sentinel.get_master()
-    await env.sentinel.fail_over()
-    await env.sentinel.wait_for_failover(master)
-    await wait_until_healthy(env.sentinel.find_problem)
-    return ALL
+def kill(group: Group, permits: Permits = "nothing") -> FaultType:
+    return FaultType(f"kill {group}", partial(kill_servers, group), permits)
 
 
-async def fail_over_unreplicated(env: ChaosEnvironment) -> FaultScope:
-    """Interrupt replication briefly, then kill or pause the master."""
-    deployment = env.sentinel
-    assert deployment is not None
-    master, replica = await deployment.get_master(), await deployment.get_replica()
-    await execute_command(replica, "REPLICAOF", HOST, 1)
-    await asyncio.sleep(SHORT_FAULT_S)
-    kill_or_pause(master, env.rng.choice(["SIGSTOP", "SIGKILL"]))
-    await deployment.wait_for_failover(master)
-    ensure_running([master])
-    # The Sentinels would also do this, but only after ten seconds.
-    await execute_command(master, "REPLICAOF", HOST, replica.port)
-    await wait_until_healthy(deployment.find_problem)
-    return ALL
+def disconnect(group: Group) -> FaultType:
+    return FaultType(f"cut off from {group}", partial(cut_off, group))
 
 
-# Cluster faults
+def disrupt(groups: Iterable[Group]) -> list[FaultType]:
+    """Return the faults that kill, freeze and disconnect each of `groups`."""
+    return [create(group) for group in groups for create in (kill, freeze, disconnect)]
 
 
-async def move_slot(env: ChaosEnvironment) -> FaultScope:
-    """Migrate the lock's slot to another primary, pausing between the steps."""
-    assert env.cluster is not None
-    cluster, slot = env.cluster, lock_slot(env.name)
-    source = await cluster.get_primary(slot)
-    target = env.rng.choice([node for node in cluster.nodes if node is not source])
-    await cluster.begin_move(slot, source, target)
-    await asyncio.sleep(env.rng.uniform(0, SHORT_FAULT_S))
-    await cluster.move_keys(slot, source, target)
-    await asyncio.sleep(env.rng.uniform(0, SHORT_FAULT_S))
-    await cluster.end_move(slot, source, target)
-    return ALL
+ROLLING_RESTART = FaultType("rolling restart", restart_in_turn)
+CLIENT_FAULTS = (
+    FaultType("kill a worker", kill_worker),
+    FaultType("pause a worker", pause_worker),
+    FaultType("pause a stubborn holder", pause_stubborn_holder, needs="loss"),
+    FaultType("cancel tasks", cancel_tasks),
+    FaultType("reset connections", reset_connections, needs="client"),
+    FaultType("cut off from all servers", partial(cut_off, "all servers"), needs="loss"),
+)
+QUORUM_FAULTS = (*disrupt(["a minority", "a majority"]), ROLLING_RESTART)
+CONSENSUS_FAULTS = (*disrupt(["the leader"]), *QUORUM_FAULTS)

@@ -78,6 +78,13 @@ class CounterState:
         return True
 
 
+def read_counter(path: Path) -> CounterState:
+    state = CounterState()
+    for line in path.read_bytes().splitlines():
+        state.apply(line)
+    return state
+
+
 class StaleTokenError(Exception):
     """A higher fencing token has already been claimed."""
 
@@ -105,11 +112,6 @@ class FencedCounter:
         self._append("loose", token, loose_value)
         self._execute("write", token, value)
 
-    def catch_up(self) -> CounterState:
-        """Replay the operations that were appended since the last call and return the state."""
-        self._replay(None)
-        return self.state
-
     def _execute(self, operation: str, token: int, *numbers: int) -> None:
         if not self._replay(self._append(operation, token, *numbers)):
             raise StaleTokenError(
@@ -123,7 +125,7 @@ class FencedCounter:
         os.write(self._file, line + b"\n")
         return line
 
-    def _replay(self, own_line: bytes | None) -> bool:
+    def _replay(self, own_line: bytes) -> bool:
         """Replay the log to its end and return whether `own_line` took effect."""
         was_applied = False
         while chunk := os.pread(self._file, 1 << 20, self._offset):

@@ -6,13 +6,13 @@ or stopped. Timestamps are nanoseconds on the library's clock, which all process
 
 from __future__ import annotations
 
-import dataclasses
 import os
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from tests.support.internals import NS_PER_S, Interval, _clock
+from tests.chaos.workload import STYLES, TaskStyle
+from tests.support.internals import NS_PER_S, _clock
 
 NEVER_NS = 1 << 62
 
@@ -25,6 +25,14 @@ def to_ns(instant: float) -> int:
     return round(instant * NS_PER_S)
 
 
+def journal_path(folder: Path, worker: int) -> Path:
+    return folder / f"worker-{worker}"
+
+
+def counter_path(folder: Path, lock: str) -> Path:
+    return folder / f"counter-{lock}"
+
+
 class JournalWriter:
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_APPEND | os.O_CREAT | os.O_WRONLY, 0o600)
@@ -35,27 +43,44 @@ class JournalWriter:
 
 
 @dataclass(frozen=True, slots=True)
-class HoldInterval(Interval):
-    """One execution of the critical section. The interval ends no later than the lease deadline.
+class HoldInterval:
+    """One execution of a critical section.
 
     Attributes:
         requested_ns: When the acquisition began.
         deadline_ns: The last lease deadline that the body saw.
-        body_ended_ns: When the body finished or was interrupted.
+        noticed_ns: When the body first saw that the lease was no longer held.
+        stopped_ns: When the body really stopped, which may be after the deadline.
         end_reason: `done`, `cancelled` or `lost:<reason>`. If the body never ended, `killed` or
             `open`.
-        task: The number of the task within its worker.
         exit_reason: The error that the `async with` block raised, if any.
         exit_ns: When the block raised that error.
     """
 
-    requested_ns: int = 0
+    worker: int
+    task: int
+    requested_ns: int
+    enter_ns: int
+    fencing_token: int
     deadline_ns: int = NEVER_NS
-    body_ended_ns: int = 0
-    end_reason: str = "done"
-    task: int = 0
+    noticed_ns: int = NEVER_NS
+    stopped_ns: int = NEVER_NS
+    end_reason: str = "open"
     exit_reason: str = ""
     exit_ns: int = 0
+
+    @property
+    def style(self) -> TaskStyle:
+        return STYLES[self.task]
+
+    @property
+    def leave_ns(self) -> int:
+        """When the body stopped or the lease's deadline passed, whichever came first."""
+        return max(self.enter_ns, min(self.stopped_ns, self.deadline_ns))
+
+    @property
+    def span_ns(self) -> tuple[int, int]:
+        return self.enter_ns, self.leave_ns
 
     @property
     def was_lost(self) -> bool:
@@ -70,7 +95,10 @@ class WaitInterval:
     task: int
     start_ns: int
     end_ns: int
-    was_granted: bool
+
+    @property
+    def span_ns(self) -> tuple[int, int]:
+        return self.start_ns, self.end_ns
 
 
 @dataclass
@@ -78,19 +106,24 @@ class WorkerLog:
     """The parsed journal of one worker.
 
     Attributes:
+        holds: The critical sections that have ended.
+        holding: The critical sections that are still running, by task.
+        waiting: When each unfinished acquisition began, by task.
         outcomes: The number of acquisitions and critical sections with each outcome.
         lags: The (start, end) periods in which the event loop did not run.
-        is_closed: Whether the worker shut down on request.
+        stages: The stages that the worker has reached: "ready", "idle" and "closed".
     """
 
     worker: int
     holds: list[HoldInterval] = field(default_factory=list)
     waits: list[WaitInterval] = field(default_factory=list)
+    holding: dict[int, HoldInterval] = field(default_factory=dict)
+    waiting: dict[int, int] = field(default_factory=dict)
     lags: list[tuple[int, int]] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
     outcomes: Counter[str] = field(default_factory=Counter)
-    is_ready: bool = False
-    is_closed: bool = False
+    stages: set[str] = field(default_factory=set)
+    was_killed: bool = False
 
     def lag_ns(self, start_ns: int, end_ns: int) -> int:
         """Return how long the event loop did not run between `start_ns` and `end_ns`."""
@@ -99,107 +132,60 @@ class WorkerLog:
             for lag_start_ns, lag_end_ns in self.lags
         )
 
-
-def journal_path(folder: Path, worker: int) -> Path:
-    return folder / f"worker-{worker}"
-
-
-def read_journal(path: Path, worker: int, *, killed_ns: int | None = None) -> WorkerLog:
-    parser = _JournalParser(WorkerLog(worker))
-    if path.exists():
-        *lines, _ = path.read_text().split("\n")  # The last item is empty or incomplete.
-        for line in lines:
-            parser.parse_line(line)
-    parser.finish(killed_ns)
-    return parser.log
-
-
-class _JournalParser:
-    """Builds a `WorkerLog` line by line, tracking which tasks are waiting or holding."""
-
-    def __init__(self, log: WorkerLog) -> None:
-        self.log = log
-        self._waiting: dict[int, int] = {}
-        # Task -> (request time, entry time, fencing token, deadline).
-        self._holding: dict[int, tuple[int, int, int, int]] = {}
-
-    def parse_line(self, line: str) -> None:
-        if not self._parse_lock_event(line.split(" ")):
-            self._parse_worker_event(line.split(" "))
-
-    def _parse_lock_event(self, fields: list[str]) -> bool:
-        """Parse an acquisition or critical section event. Return False for any other event."""
-        match fields:
-            case ["want", task, instant]:
-                self._waiting[int(task)] = int(instant)
-            case ["enter", task, instant, token, deadline]:
-                requested_ns = self._end_wait(int(task), int(instant), was_granted=True)
-                self._holding[int(task)] = requested_ns, int(instant), int(token), int(deadline)
-            case ["extended", task, deadline]:
-                requested_ns, enter_ns, token_seen, _ = self._holding[int(task)]
-                self._holding[int(task)] = requested_ns, enter_ns, token_seen, int(deadline)
-            case ["leave", task, instant, deadline, reason]:
-                self._end_hold(int(task), int(instant), int(deadline), reason)
-            case ["quit", task, instant, reason]:
-                self._end_wait(int(task), int(instant), was_granted=False)
-                self.log.outcomes[reason] += 1
-            case _:
-                return False
-        return True
-
-    def _parse_worker_event(self, fields: list[str]) -> None:
-        match fields:
-            case ["exit", task, instant, reason]:
-                self._record_exit(int(task), int(instant), reason)
+    def add_line(self, line: str) -> None:
+        match line.split(" "):
             case ["lag", since, to]:
-                self.log.lags.append((int(since), int(to)))
+                self.lags.append((int(since), int(to)))
             case ["error", *message]:
-                self.log.errors.append(" ".join(message))
-            case ["ready"]:
-                self.log.is_ready = True
-            case ["closed"]:
-                self.log.is_closed = True
+                self.errors.append(" ".join(message))
+            case ["stage", stage]:
+                self.stages.add(stage)
+            case [event, task, instant, *details]:
+                self._add_task_event(int(task), int(instant), [event, *details])
             case _:
-                raise ValueError(f"invalid journal line: {fields}")
+                raise ValueError(f"invalid journal line: {line}")
 
-    def finish(self, killed_ns: int | None) -> None:
-        """End the open intervals at `killed_ns`, or at `NEVER_NS` if there was no kill."""
-        end_ns = NEVER_NS if killed_ns is None else killed_ns
-        for task in tuple(self._holding):
-            deadline_ns = self._holding[task][3]
-            self._end_hold(task, end_ns, deadline_ns, "open" if killed_ns is None else "killed")
-        for task in tuple(self._waiting):
-            self._end_wait(task, end_ns, was_granted=False)
+    def record_kill(self, killed_ns: int) -> None:
+        self.was_killed = True
+        for task in tuple(self.holding):
+            self._end_hold(task, killed_ns, self.holding[task].deadline_ns, "killed")
+        for task in tuple(self.waiting):
+            self._end_wait(task, killed_ns)
 
-    def _end_hold(self, task: int, body_ended_ns: int, deadline_ns: int, reason: str) -> None:
-        requested_ns, enter_ns, token, _ = self._holding.pop(task)
-        self.log.outcomes[reason] += 1
-        self.log.holds.append(
-            HoldInterval(
-                worker=self.log.worker,
-                enter_ns=enter_ns,
-                leave_ns=max(enter_ns, min(body_ended_ns, deadline_ns)),
-                fencing_token=token,
-                was_killed=reason == "killed",
-                requested_ns=requested_ns,
-                deadline_ns=deadline_ns,
-                body_ended_ns=body_ended_ns,
-                end_reason=reason,
-                task=task,
-            )
+    def _add_task_event(self, task: int, instant_ns: int, event: list[str]) -> None:
+        match event:
+            case ["want"]:
+                self.waiting[task] = instant_ns
+            case ["enter", token, deadline]:
+                requested_ns = self._end_wait(task, instant_ns)
+                self.holding[task] = HoldInterval(
+                    self.worker, task, requested_ns, instant_ns, int(token), int(deadline)
+                )
+            case ["extended"]:
+                self.holding[task] = replace(self.holding[task], deadline_ns=instant_ns)
+            case ["noticed"]:
+                self.holding[task] = replace(self.holding[task], noticed_ns=instant_ns)
+            case ["leave", deadline, reason]:
+                self._end_hold(task, instant_ns, int(deadline), reason)
+            case ["quit", reason]:
+                self._end_wait(task, instant_ns)
+                self.outcomes[reason] += 1
+            case ["exit", reason]:
+                self.outcomes[f"exit:{reason}"] += 1
+                holds = self.holds
+                last = next(n for n in reversed(range(len(holds))) if holds[n].task == task)
+                holds[last] = replace(holds[last], exit_reason=reason, exit_ns=instant_ns)
+            case _:
+                raise ValueError(f"invalid journal event: {event}")
+
+    def _end_hold(self, task: int, stopped_ns: int, deadline_ns: int, reason: str) -> None:
+        self.outcomes[reason] += 1
+        hold = self.holding.pop(task)
+        self.holds.append(
+            replace(hold, stopped_ns=stopped_ns, deadline_ns=deadline_ns, end_reason=reason)
         )
 
-    def _record_exit(self, task: int, exit_ns: int, reason: str) -> None:
-        self.log.outcomes[f"exit:{reason}"] += 1
-        holds = self.log.holds
-        last = next(n for n in reversed(range(len(holds))) if holds[n].task == task)
-        holds[last] = dataclasses.replace(holds[last], exit_reason=reason, exit_ns=exit_ns)
-
-    def _end_wait(self, task: int, instant_ns: int, *, was_granted: bool) -> int:
-        requested_ns = self._waiting.pop(task)
-        self.log.waits.append(
-            WaitInterval(
-                self.log.worker, task, requested_ns, max(requested_ns, instant_ns), was_granted
-            )
-        )
+    def _end_wait(self, task: int, instant_ns: int) -> int:
+        requested_ns = self.waiting.pop(task)
+        self.waits.append(WaitInterval(self.worker, task, requested_ns, instant_ns))
         return requested_ns

@@ -1,41 +1,57 @@
-"""Formats the result of a chaos run."""
+"""Formats the results of chaos runs, for the terminal and for the documentation."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from benchmarks.report.markdown import format_table
+from tests.chaos.plans import PLANS
 from tests.chaos.runner import PlanResult
 
 MAX_PROBLEMS_SHOWN = 12
+COLUMNS = (
+    *("Deployment", "Faults", "Holds", "Lost leases"),
+    *("Overlaps after data loss", "Overlaps with a former holder", "Violations"),
+)
 
 
 def format_report(result: PlanResult) -> str:
     """Return the summary statistics, a table of faults and the list of problems."""
     check = result.check
-    summary = (
-        f"{result.seconds:.1f} s, {check.grants} grants; "
-        f"overlaps {check.overlaps_allowed} allowed (longest {check.longest_overlap_s:.2f} s), "
-        f"{check.overlaps_forbidden} forbidden; longest gap {check.longest_gap_s:.2f} s, "
-        f"longest wait after the faults {check.longest_wait_s:.2f} s, "
-        f"longest notification delay {check.max_notification_delay_s:.3f} s"
-    )
-    state = check.resource
-    refused = sum(n for label, n in state.outcomes.items() if label.endswith("refused"))
-    resource = (
-        f"{refused} refused, {state.lost_updates} updates lost "
-        f"(with write-only checks: {state.loose_lost_updates})"
+    counts = f"{result.faults} faults, {check.holds} holds, {check.lost_leases} lost leases"
+    overlaps = (
+        f"{check.data_loss_overlaps} after data loss, "
+        f"{check.former_holder_overlaps} with a former holder"
     )
     lines = [
-        f"\n{result.plan.name}: {summary}",
-        f"  fenced counter: {resource}",
+        f"\n{result.request.plan} ({result.version}, seed {result.request.seed})",
+        f"  {result.seconds:.0f} s, {counts}",
+        f"  permitted overlaps: {overlaps}",
+        f"  longest gap {check.longest_gap_s:.2f} s, slowest stop {check.longest_stop_s:.2f} s",
         "  " + ", ".join(f"{label} {n}" for label, n in sorted(check.outcomes.items())),
     ]
-    if result.fault_stats:
-        headers = ("injected", "hit holder", "hit waiter", "leases lost")
-        lines.append(f"  {'fault':28}" + "".join(f" {header:>11}" for header in headers))
-    for count in result.fault_stats:
-        columns = (count.injected, count.hit_holder, count.hit_waiter, count.losses)
-        lines.append(f"  {count.fault_type.name:28}" + "".join(f" {n:11}" for n in columns))
+    headers = ("injected", "hit holder", "hit waiter", "leases lost")
+    lines.append(f"  {'fault':28}" + "".join(f" {header:>11}" for header in headers))
+    for stats in result.fault_stats:
+        columns = (stats.injected, stats.hit_holder, stats.hit_waiter, stats.losses)
+        lines.append(f"  {stats.name:28}" + "".join(f" {n:11}" for n in columns))
     problems = result.problems
     lines += [f"  FAILED: {problem}" for problem in problems[:MAX_PROBLEMS_SHOWN]]
     if len(problems) > MAX_PROBLEMS_SHOWN:
         lines.append(f"  ... {len(problems) - MAX_PROBLEMS_SHOWN} more")
     return "\n".join(lines)
+
+
+def format_summary(results: Sequence[PlanResult], *, commit: str, python: str) -> str:
+    """Return a Markdown table with one row for each plan, and what is needed to repeat the run."""
+    rows = []
+    for result in results:
+        check = result.check
+        overlaps = (check.data_loss_overlaps, check.former_holder_overlaps)
+        counts = (result.faults, check.holds, check.lost_leases, *overlaps, len(check.violations))
+        rows.append([PLANS[result.request.plan].title, *(f"{count:,}" for count in counts)])
+    versions = ", ".join(dict.fromkeys(result.version for result in results))
+    return (
+        f"{format_table(COLUMNS, rows)}\n\n"
+        f"Commit `{commit}`, seed {results[0].request.seed}, Python {python}, {versions}."
+    )

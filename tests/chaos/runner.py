@@ -3,236 +3,229 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import functools
 import random
-import tempfile
 import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from aiodlock.testing import lock_server
-from tests.chaos.checker import MAX_RECOVERY_S, SLACK_S, CheckResult, RunHistory, check_history
-from tests.chaos.config import ServerAddresses
-from tests.chaos.faults import ChaosEnvironment, FaultType, InjectedFault, inject_fault
-from tests.chaos.fenced_counter import FencedCounter
-from tests.chaos.journal import WorkerLog, now_ns
-from tests.chaos.plans import ChaosPlan
-from tests.chaos.worker import waits_indefinitely
-from tests.chaos.worker_pool import FINISH_TIMEOUT_S, READY_TIMEOUT_S, TASKS_PER_WORKER, WorkerPool
+from tests.chaos.checker import CheckResult, check_history
+from tests.chaos.config import WorkerConfig
+from tests.chaos.deployment import Deployment, poll_problem
+from tests.chaos.faults import ChaosEnvironment, FaultType, inject_fault
+from tests.chaos.fenced_counter import read_counter
+from tests.chaos.history import RunHistory
+from tests.chaos.journal import counter_path, now_ns
+from tests.chaos.plans import PLANS
+from tests.chaos.worker_pool import WorkerPool, poll
+from tests.chaos.workload import MAX_SECTION_TTLS, select_tasks
+from tests.mutation.mutant import SourceMutation
 from tests.support.internals import NS_PER_S
-from tests.support.processes import contenders
-from tests.support.proxy import ChaosProxy
-from tests.support.redis.keys import get_ttls, leftover_keys
-from tests.support.servers import redis as redis_servers
 
-WORKERS = 3
 FAULT_GAP_RANGE_S = (0.1, 0.5)
-SETTLE_TIMEOUT_S = 20.0
-# The cleanup check waits for the queue to expire, but not for tombstones, which last 60 s.
-QUEUE_TTL_S = 12.0
-TOMBSTONE_TTL_S = 60.0
-FENCE_TTL_S = 86_400.0
-MAX_OVERTIME_S = 40.0
-"""Maximum extra time for a plan whose faults have not all been exercised yet."""
+RECOVERY_PROBABILITY = 0.75
+"""How often the locks recover before the next fault. The other faults hit a recovering system."""
+PROGRESS_TIMEOUT_S = 60.0
+LEFTOVER_TIMEOUT_S = 20.0
+"""Long enough for a dead waiter's queue to expire. Tombstones last longer, and are ignored."""
+MAX_EXTRA_FAULTS = 40
+"""The most faults that a run adds, on top of doubling its length, to reach its goals."""
+
+
+@dataclass(frozen=True)
+class RunRequest:
+    """What to run. The run continues until it has reached all of its goals.
+
+    Attributes:
+        plan: The name of the plan.
+        fault_names: The plan's fault types to use, or empty for all. Each must affect a client.
+        faults: The minimum number of faults.
+        holds: The minimum number of critical sections.
+        lost_leases: The minimum number of lost leases.
+        until: A further goal.
+        bug: A deliberate bug to apply in the workers.
+    """
+
+    plan: str
+    seed: int
+    fault_names: tuple[str, ...] = ()
+    faults: int = 0
+    holds: int = 1
+    lost_leases: int = 0
+    until: Callable[[CheckResult], bool] = bool
+    bug: SourceMutation | None = None
+
+    @property
+    def fault_types(self) -> list[FaultType]:
+        by_name = {fault_type.name: fault_type for fault_type in PLANS[self.plan].fault_types}
+        return [by_name[name] for name in self.fault_names or by_name]
 
 
 @dataclass(frozen=True)
 class FaultStats:
-    fault_type: FaultType
+    """How often a type of fault took effect, and whom it affected."""
+
+    name: str
     injected: int
     hit_holder: int
     hit_waiter: int
     losses: int
-
-    @property
-    def is_exercised(self) -> bool:
-        hits = (
-            self.hit_holder if self.fault_type.needs_holder else self.hit_holder + self.hit_waiter
-        )
-        return hits > 0 and (self.losses > 0 or not self.fault_type.needs_loss)
+    is_exercised: bool
 
 
 @dataclass(frozen=True)
 class PlanResult:
-    plan: ChaosPlan
-    seed: int
+    request: RunRequest
+    version: str
     seconds: float
     fault_stats: list[FaultStats]
     check: CheckResult
 
     @property
-    def problems(self) -> list[str]:
-        """The violations, plus any fault type that never affected a client."""
-        unexercised = [
-            stats.fault_type.name for stats in self.fault_stats if not stats.is_exercised
-        ]
-        return [
-            *self.check.violations,
-            *(f"fault not exercised: {name} never affected its target" for name in unexercised),
-        ]
+    def faults(self) -> int:
+        return sum(stats.injected for stats in self.fault_stats)
 
-
-async def run_plan(
-    plan: ChaosPlan,
-    *,
-    seed: int,
-    seconds: float,
-    folder: Path | None = None,
-    until: Callable[[Path], bool] = lambda _: True,
-) -> PlanResult:
-    """Run `plan`, injecting faults for at least `seconds`.
-
-    Injection continues for up to `MAX_OVERTIME_S` more, until every fault type has affected a
-    client and `until(folder)` is true. If `folder` is given, the journals are kept there.
-    """
-    timeout_s = (
-        seconds + MAX_OVERTIME_S + READY_TIMEOUT_S + SETTLE_TIMEOUT_S + FINISH_TIMEOUT_S + 60
-    )
-    with contextlib.ExitStack() as stack:
-        if folder is None:
-            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="aiodlock-")))
-        folder.mkdir(parents=True, exist_ok=True)
-        create_pool = functools.partial(
-            WorkerPool, name=contenders.NAME, seed=seed, workers=WORKERS, folder=folder
-        )
-        async with asyncio.timeout(timeout_s), _start_environment(plan, seed, create_pool) as env:
-            started_ns = now_ns()
-            wall_offset_ns = time.time_ns() - started_ns
-            injected = await _inject_faults(plan, env, seconds, functools.partial(until, folder))
-            await env.pool.wait_ready()
-            faults_ended_ns = now_ns()
-            env.pool.broadcast("calm")
-            await _wait_for_recovery(env.pool, faults_ended_ns)
-            settled_ns = now_ns()
-            stuck = await env.pool.finish()
-            remaining_keys = await _find_leftover_keys(env)
-            logs, resource = env.pool.logs, FencedCounter(folder / "resource").catch_up()
-    run = RunHistory(
-        injected,
-        logs,
-        resource,
-        started_ns,
-        faults_ended_ns,
-        settled_ns,
-        stuck,
-        remaining_keys,
-        wall_offset_ns,
-    )
-    fault_stats = [
-        _compute_fault_stats(fault_type, logs, injected) for fault_type in plan.fault_types
-    ]
-    return PlanResult(
-        plan, seed, (now_ns() - started_ns) / NS_PER_S, fault_stats, check_history(run)
-    )
-
-
-async def _inject_faults(
-    plan: ChaosPlan, env: ChaosEnvironment, seconds: float, until: Callable[[], bool]
-) -> list[InjectedFault]:
-    """Inject all fault types in random rounds, then repeat those not yet exercised."""
-    injected: list[InjectedFault] = []
-    started_at = time.monotonic()
-    pending: list[FaultType] = []
-    while (elapsed_s := time.monotonic() - started_at) < seconds + MAX_OVERTIME_S:
-        if elapsed_s >= seconds:
-            fault_stats = [
-                _compute_fault_stats(fault_type, env.pool.logs, injected)
-                for fault_type in plan.fault_types
-            ]
-            unexercised = [stats.fault_type for stats in fault_stats if not stats.is_exercised]
-            if not unexercised and until():
-                break
-            pending = [
-                fault_type for fault_type in pending if fault_type in unexercised
-            ] or unexercised
-        if not pending:
-            pending = env.rng.sample(plan.fault_types, len(plan.fault_types))
-        if pending:
-            injected.append(await inject_fault(pending.pop(), env))
-        await asyncio.sleep(env.rng.uniform(*FAULT_GAP_RANGE_S))
-    return injected
-
-
-def _compute_fault_stats(
-    fault_type: FaultType, logs: list[WorkerLog], injected: list[InjectedFault]
-) -> FaultStats:
-    matching = [fault for fault in injected if fault.fault_type is fault_type]
-    holds = [hold for log in logs for hold in log.holds]
-    waits = [wait for log in logs for wait in log.waits]
-    return FaultStats(
-        fault_type,
-        injected=len(matching),
-        hit_holder=sum(
-            fault.scope.was_holder or any(map(fault.affects, holds)) for fault in matching
-        ),
-        hit_waiter=sum(any(map(fault.affects, waits)) for fault in matching),
-        losses=sum(
-            hold.was_lost and any(fault.affects(hold) for fault in matching) for hold in holds
-        ),
-    )
-
-
-async def _wait_for_recovery(pool: WorkerPool, faults_ended_ns: int) -> None:
-    deadline = time.monotonic() + SETTLE_TIMEOUT_S
-    at_least_until = time.monotonic() + MAX_RECOVERY_S / 4
-    while time.monotonic() < deadline:
-        served = {
-            (hold.worker, hold.task)
-            for log in pool.logs
-            for hold in log.holds
-            if hold.enter_ns > faults_ended_ns and waits_indefinitely(hold.task)
+    @property
+    def missed_goals(self) -> list[str]:
+        request, check = self.request, self.check
+        goals = {
+            **{
+                f"{stats.name} affects its target": stats.is_exercised for stats in self.fault_stats
+            },
+            f"{request.faults} faults": self.faults >= request.faults,
+            f"{request.holds} holds": check.holds >= request.holds,
+            f"{request.lost_leases} lost leases": check.lost_leases >= request.lost_leases,
+            str(request.until): request.until(check),
         }
-        expected = sum(waits_indefinitely(task) for task in range(TASKS_PER_WORKER)) * len(
-            pool.live_workers
+        return [f"goal not reached: {goal}" for goal, is_reached in goals.items() if not is_reached]
+
+    @property
+    def problems(self) -> list[str]:
+        return [*self.check.violations, *self.missed_goals]
+
+
+async def run_plan(request: RunRequest, folder: Path) -> PlanResult:
+    """Run a plan, and keep the journals in `folder`."""
+    async with PLANS[request.plan].deployment() as deployment, lock_server() as data_server:
+        config = WorkerConfig(
+            await deployment.start(),
+            data_server.url,
+            str(folder),
+            request.seed,
+            select_tasks(deployment.locks),
+            deployment.ttls_s,
+            request.bug,
         )
-        if len(served) >= expected and time.monotonic() > at_least_until:
+        version = await deployment.get_version()
+        async with WorkerPool(config) as pool:
+            env = ChaosEnvironment(deployment, pool, random.Random(request.seed))
+            run = _Run(request, env, version, folder)
+            await run.inject_faults()
+            await run.finish()
+            return run.evaluate()
+
+
+class _Run:
+    def __init__(
+        self, request: RunRequest, env: ChaosEnvironment[Any], version: str, folder: Path
+    ) -> None:
+        self._request = request
+        self._env = env
+        self._deployment: Deployment = env.deployment
+        self._pool = env.pool
+        self._version = version
+        self._folder = folder
+        self._history = RunHistory(
+            self._deployment.locks,
+            self._deployment.recovery_s,
+            MAX_SECTION_TTLS * max(self._deployment.ttls_s),
+            started_ns=now_ns(),
+            wall_offset_ns=time.time_ns() - now_ns(),
+        )
+
+    async def inject_faults(self) -> None:
+        rng = self._env.rng
+        if not await self._wait_for_progress():
             return
-        await asyncio.sleep(0.1)
+        for fault_type in self._schedule_faults():
+            fault = await inject_fault(fault_type, self._env)
+            self._history.injected.append(fault)
+            with (self._folder / "faults").open("a") as file:
+                print(fault, file=file)
+            if rng.random() < RECOVERY_PROBABILITY and not await self._wait_for_progress():
+                return
+            await asyncio.sleep(rng.uniform(*FAULT_GAP_RANGE_S))
+        await self._wait_for_progress()
 
-
-async def _find_leftover_keys(env: ChaosEnvironment) -> list[str]:
-    """Return the keys that outlive the queue's TTL or that have a missing or excessive TTL."""
-    deadline = time.monotonic() + QUEUE_TTL_S + SLACK_S
-    primaries = [await env.sentinel.get_master()] if env.sentinel is not None else env.servers
-    while True:
-        keys: list[str] = []
-        for server in primaries:
-            async with redis_servers.admin_client(server) as redis:
-                keys += await leftover_keys(redis, ignore_tombstones=True)
-                for key, ttl_ms in (await get_ttls(redis)).items():
-                    max_ttl_s = FENCE_TTL_S if key.endswith(":fence") else TOMBSTONE_TTL_S
-                    if not 0 < ttl_ms <= max_ttl_s * 1000 and ttl_ms != -2:
-                        keys.append(f"{key} with a TTL of {ttl_ms} ms")
-        if not keys or time.monotonic() > deadline:
-            return keys
-        await asyncio.sleep(0.1)
-
-
-@asynccontextmanager
-async def _start_environment(
-    plan: ChaosPlan, seed: int, create_pool: Callable[[ServerAddresses], WorkerPool]
-) -> AsyncIterator[ChaosEnvironment]:
-    """Start the plan's servers and workers, and wait until the workers are ready."""
-    async with contextlib.AsyncExitStack() as stack:
-        proxy = deployment = cluster = None
-        if plan.topology == "server":
-            servers = [await stack.enter_async_context(lock_server(*plan.server_args))]
-            proxy = await stack.enter_async_context(ChaosProxy(servers[0].port))
-            addresses = ServerAddresses(urls=(servers[0].url, proxy.url))
-        elif plan.topology == "sentinel":
-            deployment = await stack.enter_async_context(redis_servers.start_sentinels())
-            servers = deployment.servers
-            addresses = ServerAddresses(
-                sentinels=tuple(sentinel.port for sentinel in deployment.sentinels)
+    async def finish(self) -> None:
+        """Let each task acquire its lock once more, look for leftovers, and close the workers."""
+        history, pool = self._history, self._pool
+        await pool.wait_ready()
+        history.finish_ns = now_ns()
+        pool.broadcast("finish")
+        if await pool.wait_for_stage("idle"):
+            history.leftovers = await poll_problem(
+                self._deployment.find_leftovers, LEFTOVER_TIMEOUT_S
             )
-        else:
-            cluster = await stack.enter_async_context(redis_servers.start_cluster())
-            servers = cluster.nodes
-            addresses = ServerAddresses(cluster=tuple(node.port for node in cluster.nodes))
-        async with create_pool(addresses) as pool:
-            yield ChaosEnvironment(
-                contenders.NAME, pool, random.Random(seed), servers, proxy, deployment, cluster
-            )
+            pool.broadcast("close")
+            await pool.wait_for_stage("closed")
+        history.counters = {
+            lock: read_counter(counter_path(self._folder, lock)) for lock in history.locks
+        }
+
+    def evaluate(self) -> PlanResult:
+        """Check the history so far. Until `finish` returns, it has unfinished work."""
+        history = self._history
+        history.logs = self._pool.logs
+        stats = [count_effects(each, history) for each in self._request.fault_types]
+        seconds = (now_ns() - history.started_ns) / NS_PER_S
+        return PlanResult(self._request, self._version, seconds, stats, check_history(history))
+
+    def _schedule_faults(self) -> Iterator[FaultType]:
+        """Yield all fault types in random rounds, and then more until the goals are reached."""
+        fault_types = self._request.fault_types
+        rng = random.Random(self._request.seed)  # Its sequence does not depend on any timing.
+        count = max(len(fault_types), self._request.faults)
+        pending: list[FaultType] = []
+        for number in range(2 * count + MAX_EXTRA_FAULTS):
+            if number >= count:
+                result = self.evaluate()
+                if not result.missed_goals:
+                    return
+                missing = {stats.name for stats in result.fault_stats if not stats.is_exercised}
+                pending = pending or [each for each in fault_types if each.name in missing]
+            pending = pending or rng.sample(fault_types, len(fault_types))
+            yield pending.pop()
+
+    async def _wait_for_progress(self) -> bool:
+        """Wait until every lock has had a holder since this call, and return whether it did."""
+        since_ns, unused = now_ns(), set(self._deployment.locks)
+
+        def have_all_been_used() -> bool:
+            unused.difference_update(hold.style.lock for hold in self._pool.find_holders())
+            for worker in self._pool.live_workers:
+                for hold in reversed(worker.read_log().holds):
+                    if hold.stopped_ns < since_ns:
+                        break
+                    if hold.leave_ns > since_ns:
+                        unused.discard(hold.style.lock)
+            return not unused
+
+        return await poll(have_all_been_used, PROGRESS_TIMEOUT_S)
+
+
+def count_effects(fault_type: FaultType, history: RunHistory) -> FaultStats:
+    faults = [
+        fault
+        for fault in history.injected
+        if fault.name == fault_type.name and not fault.scope.missed
+    ]
+    holds, waits = history.holds, history.waits
+    hit_holder = sum(any(map(fault.affects, holds)) for fault in faults)
+    hit_waiter = sum(any(map(fault.affects, waits)) for fault in faults)
+    losses = sum(hold.was_lost and any(fault.affects(hold) for fault in faults) for hold in holds)
+    effects = {"client": hit_holder + hit_waiter, "holder": hit_holder, "loss": losses}
+    is_exercised = effects[fault_type.needs] > 0
+    return FaultStats(fault_type.name, len(faults), hit_holder, hit_waiter, losses, is_exercised)

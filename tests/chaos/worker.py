@@ -1,21 +1,30 @@
-"""A worker process whose tasks contend for one lock, each with a different acquire style.
+"""A worker process whose tasks contend for locks, each in a different style.
 
-Run as `python -m tests.chaos.worker <config as JSON>`. The line `finish` on stdin shuts the worker
-down cleanly, and closing stdin makes it exit immediately.
+Run as `python -m tests.chaos.worker <config as JSON>`. The worker reads commands from stdin:
+
+- `cancel`: For `CANCEL_STORM_S`, cancel every attempt at a random point.
+- `finish`: Each task acquires its lock once more, and then ends.
+- `close`: Close the clients.
+
+Closing stdin makes the worker exit immediately.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import math
 import os
 import random
 import sys
 import threading
 from collections import Counter
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+from redis.asyncio import Redis
+from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from aiodlock import (
     Backoff,
@@ -26,61 +35,31 @@ from aiodlock import (
     LockTimeoutError,
     ServerUnreachableError,
 )
-from tests.chaos import journal
 from tests.chaos.config import WorkerConfig
 from tests.chaos.fenced_counter import FencedCounter, StaleTokenError
-from tests.chaos.journal import JournalWriter, now_ns, to_ns
+from tests.chaos.journal import JournalWriter, counter_path, journal_path, now_ns, to_ns
+from tests.chaos.workload import (
+    ALL_LOCKS,
+    MAX_SECTION_TTLS,
+    PERMITS,
+    STYLES,
+    TaskStyle,
+    is_proxied,
+)
+from tests.mutation.mutant import SourceMutation
 from tests.support import leaks
 from tests.support.internals import _clock, get_controller
 
-TICK_S = 0.005
-LAG_TICK_S = 0.01
+TICK_S = 0.04
+LAG_TICK_S = 0.025
 LAG_THRESHOLD_S = 0.005
-MAX_IDLE_S = 0.01
-SLOW_EVERY = 20
-"""One in this many critical sections is slow, so a slow one is running most of the time."""
-MAX_SLOW_SECTION_S = 2.5
-
-
-@dataclass(frozen=True)
-class AcquireStyle:
-    """How a task acquires and uses the lock.
-
-    Attributes:
-        cancel_after_s: Upper bound of the random `asyncio.timeout` around each attempt.
-        wait_timeout: The wait timeout of each acquisition.
-        uses_try_acquire: Whether to call `try_acquire` instead of `acquire`.
-        checks_lease: Whether to call `check()` before writing.
-    """
-
-    options: dict[str, Any]
-    cancel_after_s: float | None = None
-    wait_timeout: float | None = None
-    uses_try_acquire: bool = False
-    checks_lease: bool = True
-
-
-POLLING = {"retry": Backoff(initial=0.01, maximum=0.3)}
-STYLES = [
-    AcquireStyle({}),
-    AcquireStyle({**POLLING}),
-    AcquireStyle({"on_lost": "raise"}, checks_lease=False),
-    AcquireStyle({}, cancel_after_s=0.5, checks_lease=False),
-    AcquireStyle({**POLLING, "on_lost": "raise"}, wait_timeout=2.0),
-    AcquireStyle({}, wait_timeout=0.5, uses_try_acquire=True, checks_lease=False),
-    AcquireStyle({"auto_extend": False}),
-    AcquireStyle({**POLLING}, cancel_after_s=0.5),
-]
-
-
-def waits_indefinitely(task: int) -> bool:
-    style = STYLES[task % len(STYLES)]
-    return style.cancel_after_s is None and style.wait_timeout is None
-
-
-def is_proxied(task: int) -> bool:
-    """Return whether `task` uses the second client, which connects through the proxy if any."""
-    return task % 2 == 1
+MAX_IDLE_S = 0.4
+MAX_SHORT_SECTION_S = 0.005
+MAX_OVERRUN_S = 20.0
+"""How long a body keeps working after it has lost its lease, unless aiodlock stops it."""
+SWALLOWED_CANCELLATIONS = 3
+CANCEL_STORM_S = 0.5
+CANCEL_STORM_DELAYS_S = (0.0001, 0.2)
 
 
 class NotAcquiredError(Exception):
@@ -104,76 +83,123 @@ def classify_error(error: Exception) -> str:
     return type(error).__name__
 
 
+def create_lock(locks: LockClient, style: TaskStyle, ttl_s: float) -> Lock:
+    options: dict[str, Any] = {
+        "ttl": ttl_s,
+        "on_lost": style.on_lost,
+        "auto_extend": style.auto_extend,
+    }
+    if style.polls:
+        options["retry"] = Backoff(initial=0.01, maximum=0.3)
+    if style.mode == "permit":
+        return locks.semaphore(style.lock, permits=PERMITS, **options)
+    factories: dict[str, Any] = {"read": locks.read_lock, "write": locks.write_lock}
+    lock: Lock = factories.get(style.mode, locks.lock)(style.lock, **options)
+    return lock
+
+
 class ChaosWorkload:
     """Runs the tasks of one worker process and holds their shared state."""
 
     def __init__(self, config: WorkerConfig) -> None:
         self.config = config
         folder = Path(config.folder)
-        self.writer = JournalWriter(journal.journal_path(folder, config.number))
-        self.resource = FencedCounter(folder / "resource")
-        self.faults_ended = self.should_stop = False
+        self.writer = JournalWriter(journal_path(folder, config.number))
+        self.counters = {lock: FencedCounter(counter_path(folder, lock)) for lock in ALL_LOCKS}
+        self.data = Redis.from_url(config.data_url)
+        self._rng = random.Random(f"{config.seed} {config.number}")
+        self._timeouts: set[asyncio.Timeout] = set()
+        self._storm_until = 0.0
+        self._is_finishing = False
+        self._may_close = asyncio.Event()
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(self._log_loop_error)
-        threading.Thread(target=self._read_commands, daemon=True).start()
-        async with AsyncExitStack() as stack:
-            clients = await self.config.servers.open_clients(stack, f"w{self.config.number}")
+        threading.Thread(target=self._read_commands, args=(loop,), daemon=True).start()
+        async with self.data, AsyncExitStack() as stack:
+            clients = [
+                await client.open(stack, f"w{self.config.number}.{number}")
+                for number, client in enumerate(self.config.clients)
+            ]
             lag = asyncio.create_task(self._monitor_lag())
-            self.writer.write("ready")
+            self.writer.write("stage", "ready")
             async with asyncio.TaskGroup() as group:
-                for task in range(self.config.tasks):
-                    group.create_task(self._contend(task, clients))
+                for task in self.config.tasks:
+                    client = clients[is_proxied(self.config.number, task)]
+                    group.create_task(self._contend(task, client))
+            # The runner looks for leftovers now, because closing a client could remove them.
+            self.writer.write("stage", "idle")
+            await self._may_close.wait()
             lag.cancel()
             await asyncio.wait((lag,))
         if leaked := await leaks.find_leaked_tasks(Counter()):
             self.writer.write("error", f"leaked tasks: {dict(leaked)}")
-        self.writer.write("closed")
+        self.writer.write("stage", "closed")
 
-    async def _contend(self, task: int, clients: list[LockClient]) -> None:
-        style = STYLES[task % len(STYLES)]
-        rng = random.Random(f"{self.config.seed} {self.config.number} {task}")
-        lock = clients[task % 2].lock(self.config.name, ttl=self.config.ttl, **style.options)
-        while not self.should_stop:
-            await self._run_once(task, style, rng, lock)
-            await asyncio.sleep(rng.uniform(0, MAX_IDLE_S))
+    def choose_duration_s(self, style: TaskStyle) -> float:
+        """Return a duration for a critical section: either milliseconds or up to several TTLs."""
+        if self._is_finishing or self._rng.randrange(style.slow_every):
+            return self._rng.uniform(0, MAX_SHORT_SECTION_S)
+        longest_s = MAX_SECTION_TTLS * max(self.config.ttls_s)
+        return min(longest_s, self.config.ttl_s * self._rng.uniform(0.5, 4.0))
 
-    async def _run_once(
-        self, task: int, style: AcquireStyle, rng: random.Random, lock: Lock
-    ) -> None:
-        cancel_after_s = style.cancel_after_s and rng.uniform(0, style.cancel_after_s)
-        attempt = LockAttempt(self, task, style, self._choose_duration_s(rng))
+    async def _contend(self, task: int, client: LockClient) -> None:
+        lock = create_lock(client, STYLES[task], self.config.ttl_s)
+        while True:
+            is_last = self._is_finishing
+            attempt = LockAttempt(self, task)
+            await self._run_attempt(attempt, lock)
+            if is_last and attempt.has_entered:
+                return
+            if _clock.now() > self._storm_until:
+                await asyncio.sleep(self._rng.uniform(0, MAX_IDLE_S))
+
+    async def _run_attempt(self, attempt: LockAttempt, lock: Lock) -> None:
+        timeout = asyncio.timeout(self._choose_timeout_s(attempt.style))
+        self._timeouts.add(timeout)
         try:
-            async with asyncio.timeout(cancel_after_s):
+            async with timeout:
                 await attempt.run(lock)
         except Exception as error:
             attempt.record_failure(classify_error(error))
             if not isinstance(error, EXPECTED_ERRORS):
-                self.writer.write(
-                    "error", f"task {task}: {error!r} {getattr(error, '__notes__', '')}"
-                )
+                notes = getattr(error, "__notes__", "")
+                self.writer.write("error", f"task {attempt.task}: {error!r} {notes}")
+        finally:
+            self._timeouts.remove(timeout)
+
+    def _choose_timeout_s(self, style: TaskStyle) -> float | None:
+        if _clock.now() < self._storm_until:
+            # A log-uniform delay hits a request as often as it hits a long wait.
+            return math.exp(self._rng.uniform(*map(math.log, CANCEL_STORM_DELAYS_S)))
+        return style.cancel_after_s and self._rng.uniform(0, style.cancel_after_s)
 
     async def _monitor_lag(self) -> None:
-        """Record event loop lag, which the checker subtracts from notification delays."""
+        """Record event loop lag, which the checker subtracts from the times that it limits."""
         while True:
             due = _clock.now() + LAG_TICK_S
             await asyncio.sleep(LAG_TICK_S)
             if (woke := _clock.now()) - due > LAG_THRESHOLD_S:
                 self.writer.write("lag", to_ns(due), to_ns(woke))
 
-    def _choose_duration_s(self, rng: random.Random) -> float:
-        """Return a duration for the critical section: usually short, sometimes several TTLs."""
-        if self.faults_ended or rng.randrange(SLOW_EVERY):
-            return rng.uniform(0, TICK_S)
-        return min(MAX_SLOW_SECTION_S, self.config.ttl * rng.uniform(0.5, 4.0))
-
-    def _read_commands(self) -> None:
+    def _read_commands(self, loop: asyncio.AbstractEventLoop) -> None:
         """Read commands from the parent process, and exit when the parent is gone."""
         for command in sys.stdin:
-            self.faults_ended = True
-            self.should_stop = self.should_stop or command == "finish\n"
+            loop.call_soon_threadsafe(self._run_command, command.strip())
         os._exit(0)
+
+    def _run_command(self, command: str) -> None:
+        if command == "cancel":
+            self._storm_until = _clock.now() + CANCEL_STORM_S
+            now = asyncio.get_running_loop().time()
+            for timeout in self._timeouts:
+                if not timeout.expired():
+                    timeout.reschedule(now + self._rng.uniform(*CANCEL_STORM_DELAYS_S))
+        elif command == "finish":
+            self._is_finishing = True
+        else:
+            self._may_close.set()
 
     def _log_loop_error(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         self.writer.write("error", f"loop: {context.get('message')}: {context.get('exception')!r}")
@@ -182,66 +208,86 @@ class ChaosWorkload:
 class LockAttempt:
     """One acquisition and its critical section, with each step written to the journal."""
 
-    def __init__(
-        self, workload: ChaosWorkload, task: int, style: AcquireStyle, work_s: float
-    ) -> None:
-        self._writer = workload.writer
-        self._resource = workload.resource
-        self._task = task
-        self._style = style
-        self._work_s = work_s
-        self._is_waiting = True
+    def __init__(self, workload: ChaosWorkload, task: int) -> None:
+        self.task = task
+        self.style = STYLES[task]
+        self.has_entered = False
+        self._workload = workload
         self._deadline_ns = 0
+        self._swallowed = 0
 
     async def run(self, lock: Lock) -> None:
-        self._writer.write("want", self._task, now_ns())
+        self._record("want", now_ns())
         context: Any
-        if not self._style.uses_try_acquire:
-            context = lock.acquire(wait_timeout=self._style.wait_timeout)
-        elif (context := await lock.try_acquire(wait_timeout=self._style.wait_timeout)) is None:
+        if not self.style.uses_try_acquire:
+            context = lock.acquire(wait_timeout=self.style.wait_timeout)
+        elif (context := await lock.try_acquire(wait_timeout=self.style.wait_timeout)) is None:
             raise NotAcquiredError
         async with context as lease:
             # Read the clock first. If the check then passes, the lease was held at this time.
             enter_ns = now_ns()
             lease.check()
             self._deadline_ns = lease_deadline_ns(lease)
-            self._writer.write(
-                "enter", self._task, enter_ns, lease.fencing_token, self._deadline_ns
-            )
-            self._is_waiting = False
+            self._record("enter", enter_ns, lease.fencing_token, self._deadline_ns)
+            self.has_entered = True
             reason = "cancelled"
             try:
-                await self._update_counter(lease)
+                await (self._work(lease) if self.style.is_shared else self._update_counter(lease))
                 reason = "done"
             except Exception as error:
                 reason = classify_error(error)
                 raise
             finally:
-                body_ended_ns = now_ns()
                 # Read the deadline again, because the lease may have been extended since the last
-                # poll.
-                self._writer.write(
-                    "leave", self._task, body_ended_ns, lease_deadline_ns(lease), reason
-                )
+                # step.
+                self._record("leave", now_ns(), lease_deadline_ns(lease), reason)
 
     def record_failure(self, reason: str) -> None:
-        self._writer.write("quit" if self._is_waiting else "exit", self._task, now_ns(), reason)
+        self._record("exit" if self.has_entered else "quit", now_ns(), reason)
+
+    def _record(self, event: str, instant_ns: int, *details: object) -> None:
+        self._workload.writer.write(event, self.task, instant_ns, *details)
 
     async def _update_counter(self, lease: Lease) -> None:
         """Do a slow read-modify-write, which would lose an update without mutual exclusion."""
-        self._resource.claim(lease.fencing_token)
-        value, loose_value = self._resource.read(lease.fencing_token)
-        end = _clock.now() + self._work_s
-        while (remaining := end - _clock.now()) > 0:
-            await asyncio.sleep(min(TICK_S, remaining))
-            if (last_ns := lease_deadline_ns(lease)) != self._deadline_ns:
-                self._deadline_ns = last_ns
-                self._writer.write("extended", self._task, last_ns)
-            if self._style.options.get("on_lost") == "raise":
-                lease.check()
-        if self._style.checks_lease:
+        counter = self._workload.counters[self.style.lock]
+        counter.claim(lease.fencing_token)
+        value, loose_value = counter.read(lease.fencing_token)
+        await self._work(lease)
+        if self.style.checks_lease:
             lease.check()
-        self._resource.write(lease.fencing_token, value + 1, loose_value + 1)
+        counter.write(lease.fencing_token, value + 1, loose_value + 1)
+
+    async def _work(self, lease: Lease) -> None:
+        """Work for a random time. If the lease is lost, keep working until aiodlock intervenes."""
+        end = _clock.now() + self._workload.choose_duration_s(self.style)
+        has_noticed = False
+        while (remaining_s := end - _clock.now()) > 0:
+            await self._step(lease, min(TICK_S, remaining_s))
+            if (deadline_ns := lease_deadline_ns(lease)) != self._deadline_ns:
+                self._deadline_ns = deadline_ns
+                self._record("extended", deadline_ns)
+            if self.style.on_lost == "raise":
+                lease.check()
+            elif not lease.is_held and not has_noticed:
+                has_noticed, end = True, _clock.now() + MAX_OVERRUN_S
+                self._record("noticed", now_ns())
+
+    async def _step(self, lease: Lease, pause_s: float) -> None:
+        if self.style.body == "client":
+            with contextlib.suppress(RedisTimeoutError):  # The worker was paused during the call.
+                await self._workload.data.incr("calls")
+            # redis-py is most likely to swallow a cancellation in a loop with no other `await`.
+            # Such a loop uses a whole core, so run it only when a cancellation is due.
+            if abs(self._deadline_ns - now_ns()) < to_ns(TICK_S):
+                return
+        try:
+            await asyncio.sleep(pause_s)
+        except asyncio.CancelledError:
+            is_stubborn = self.style.body == "stubborn" and not lease.is_held
+            if not is_stubborn or self._swallowed == SWALLOWED_CANCELLATIONS:
+                raise
+            self._swallowed += 1
 
 
 def lease_deadline_ns(lease: Lease) -> int:
@@ -250,14 +296,15 @@ def lease_deadline_ns(lease: Lease) -> int:
 
 def main() -> None:
     config = WorkerConfig.from_json(sys.argv[1])
-    writer = JournalWriter(journal.journal_path(Path(config.folder), config.number))
+    writer = JournalWriter(journal_path(Path(config.folder), config.number))
 
     def log_unraisable(unraisable: Any) -> None:
         writer.write("error", f"unraisable: {unraisable.exc_value!r} in {unraisable.object!r}")
 
     sys.unraisablehook = log_unraisable
     try:
-        asyncio.run(ChaosWorkload(config).run())
+        with SourceMutation(*config.bug).apply() if config.bug else contextlib.nullcontext():
+            asyncio.run(ChaosWorkload(config).run())
     except BaseException as error:
         writer.write("error", f"process: {error!r}")
         raise

@@ -5,32 +5,40 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import os
-import random
 import signal
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Self
 
-from tests.chaos import journal
-from tests.chaos.config import ServerAddresses, WorkerConfig
-from tests.chaos.journal import WorkerLog, now_ns
+from tests.chaos.config import WorkerConfig
+from tests.chaos.journal import HoldInterval, WorkerLog, journal_path, now_ns
 from tests.support.internals import _make_parent_death_hook
 
-TASKS_PER_WORKER = 8
-TTLS_S = (0.5, 1.0, 1.5)
-READY_TIMEOUT_S = 40.0
-FINISH_TIMEOUT_S = 40.0
-POLL_INTERVAL_S = 0.02
+WORKERS = 3
+STAGE_TIMEOUT_S = 60.0
+POLL_INTERVAL_S = 0.05
+
+
+async def poll(condition: Callable[[], object], timeout_s: float) -> bool:
+    """Wait up to `timeout_s` for `condition` to become true, and return whether it did."""
+    deadline = time.monotonic() + timeout_s
+    while not condition():
+        if time.monotonic() > deadline:
+            return False
+        await asyncio.sleep(POLL_INTERVAL_S)
+    return True
 
 
 class ChaosWorker:
     def __init__(self, config: WorkerConfig) -> None:
         self.number = config.number
-        self.killed_ns: int | None = None
-        self.log = WorkerLog(config.number)
-        self._path = journal.journal_path(Path(config.folder), config.number)
+        self._log = WorkerLog(config.number)
+        self._path = journal_path(Path(config.folder), config.number)
+        self._path.touch()
+        self._offset = 0
         with self._path.with_suffix(".stderr").open("wb") as stderr:
             self._process = subprocess.Popen(
                 [sys.executable, "-W", "error", "-m", "tests.chaos.worker", config.to_json()],
@@ -44,12 +52,22 @@ class ChaosWorker:
     def is_running(self) -> bool:
         return self._process.poll() is None
 
+    @property
+    def was_killed(self) -> bool:
+        return self._log.was_killed
+
     def read_log(self) -> WorkerLog:
-        self.log = journal.read_journal(self._path, self.number, killed_ns=self.killed_ns)
-        if self.killed_ns is None and self._process.poll():
+        """Parse the lines that were added to the journal since the last call."""
+        with self._path.open("rb") as file:
+            file.seek(self._offset)
+            *lines, _ = file.read().split(b"\n")  # The last item is empty or incomplete.
+        for line in lines:
+            self._offset += len(line) + 1
+            self._log.add_line(line.decode())
+        if not self.was_killed and self._process.poll():
             stderr_text = self._path.with_suffix(".stderr").read_text(errors="replace")
-            self.log.errors.append(f"exited unexpectedly: {stderr_text[-2000:]}")
-        return self.log
+            raise RuntimeError(f"worker {self.number} exited unexpectedly: {stderr_text[-2000:]}")
+        return self._log
 
     def pause(self) -> None:
         """Send SIGSTOP and, on Linux, wait until the process has stopped."""
@@ -61,9 +79,8 @@ class ChaosWorker:
         self._process.send_signal(signal.SIGCONT)
 
     def kill(self) -> None:
-        if self.is_running:
-            self.pause()  # Ensures that the worker does nothing after the recorded time.
-            self.killed_ns = now_ns()
+        self.pause()  # Ensures that the worker does nothing after the recorded time.
+        self.read_log().record_kill(now_ns())
         self.close()
 
     def close(self) -> None:
@@ -79,19 +96,13 @@ class ChaosWorker:
 
 
 class WorkerPool:
-    def __init__(
-        self, servers: ServerAddresses, *, name: str, folder: Path, seed: int, workers: int
-    ) -> None:
+    def __init__(self, config: WorkerConfig) -> None:
         self.workers: list[ChaosWorker] = []
-        self._rng = random.Random(seed)
-        self._size = workers
-        self._config = WorkerConfig(
-            servers, name, str(folder), number=0, seed=seed, tasks=TASKS_PER_WORKER, ttl=TTLS_S[0]
-        )
+        self._config = config
 
     async def __aenter__(self) -> Self:
         try:
-            for _ in range(self._size):
+            for _ in range(WORKERS):
                 self.start_worker()
             await self.wait_ready()
         except BaseException:
@@ -104,45 +115,32 @@ class WorkerPool:
 
     @property
     def live_workers(self) -> list[ChaosWorker]:
-        return [worker for worker in self.workers if worker.killed_ns is None]
+        return [worker for worker in self.workers if not worker.was_killed]
 
     @property
     def logs(self) -> list[WorkerLog]:
         return [worker.read_log() for worker in self.workers]
 
-    def start_worker(self) -> ChaosWorker:
-        number = len(self.workers)
-        ttl = TTLS_S[number % len(TTLS_S)]
-        worker = ChaosWorker(dataclasses.replace(self._config, number=number, ttl=ttl))
-        self.workers.append(worker)
-        return worker
+    def find_holders(self) -> list[HoldInterval]:
+        """Return the critical sections that are running under a valid lease."""
+        logs = [worker.read_log() for worker in self.live_workers]
+        return [hold for log in logs for hold in log.holding.values() if hold.leave_ns > now_ns()]
 
-    def random_worker(self) -> ChaosWorker:
-        return self._rng.choice(self.live_workers)
+    def start_worker(self) -> None:
+        number = len(self.workers)
+        self.workers.append(ChaosWorker(dataclasses.replace(self._config, number=number)))
 
     async def wait_ready(self) -> None:
-        deadline = time.monotonic() + READY_TIMEOUT_S
-        while not all(worker.read_log().is_ready for worker in self.live_workers):
-            for worker in self.live_workers:
-                assert not worker.log.errors, worker.log.errors
-            assert time.monotonic() < deadline, "timed out waiting for the workers to start"
-            await asyncio.sleep(POLL_INTERVAL_S)
+        assert await self.wait_for_stage("ready"), "timed out waiting for the workers to start"
 
-    async def finish(self) -> list[int]:
-        """Ask the live workers to shut down, and return the numbers of those that did not."""
-        self.broadcast("finish")
-        deadline = time.monotonic() + FINISH_TIMEOUT_S
-        while stuck := [
-            worker.number for worker in self.live_workers if not worker.read_log().is_closed
-        ]:
-            running = [worker for worker in self.live_workers if worker.is_running]
-            if time.monotonic() > deadline or not running:
-                return stuck
-            await asyncio.sleep(POLL_INTERVAL_S)
-        return []
+    async def wait_for_stage(self, stage: str) -> bool:
+        """Wait until all live workers have reached `stage`, and return whether they did."""
+        return await poll(
+            lambda: all(stage in worker.read_log().stages for worker in self.live_workers),
+            STAGE_TIMEOUT_S,
+        )
 
     def broadcast(self, command: str) -> None:
-        """Send "calm" (no more slow critical sections) or "finish" to the live workers."""
         for worker in self.live_workers:
             if worker.is_running:
                 worker.send_command(command)

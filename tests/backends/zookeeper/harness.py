@@ -22,10 +22,10 @@ class ZooKeeperHarness(UrlHarness):
         "release": b"\xff" * 4,
     }
 
-    def __init__(self, server: ZooKeeperServer) -> None:
+    def __init__(self, server: ZooKeeperServer, path: str | None = None) -> None:
         super().__init__(server.port)
         self.server = server
-        self.path = f"/tests/{secrets.token_hex(4)}"
+        self.path = path or f"/tests/{secrets.token_hex(4)}"
         self.url = self.url_for_port(server.port)
         self._admin = ZooKeeperSession(
             parse_url(self.url, default_port=0, example=""), None, 30, 30

@@ -348,7 +348,10 @@ class SentinelServer(LockServer):
             self.kill()
         assert self._dir is not None
         file = self._dir / "sentinel.conf"
-        file.write_text(f"port {port}\nbind {HOST}\ndir {self._dir}\n{self._config}")
+        # A restarted Sentinel keeps the state that it has saved in the file.
+        if port != self._port or not file.exists():
+            file.write_text(f"port {port}\nbind {HOST}\ndir {self._dir}\n{self._config}")
+        self._port = port
         with self._log_path.open("wb") as log:
             self._process = subprocess.Popen(
                 [_find_server_executable(), str(file), "--sentinel", *self._options],
@@ -442,14 +445,17 @@ class SentinelDeployment:
 
 
 @asynccontextmanager
-async def start_sentinels() -> AsyncIterator[SentinelDeployment]:
+async def start_sentinels(down_after_s: float = DOWN_AFTER_S) -> AsyncIterator[SentinelDeployment]:
     options = ("--repl-diskless-sync-delay", "0")
+    config = f"sentinel down-after-milliseconds {SERVICE} {int(down_after_s * 1000)}\n"
     async with AsyncExitStack() as stack:
         master = await stack.enter_async_context(lock_server(*options))
         replica = await stack.enter_async_context(
             lock_server(*options, "--replicaof", HOST, str(master.port))
         )
-        sentinels = [await stack.enter_async_context(SentinelServer(master.port)) for _ in range(3)]
+        sentinels = [
+            await stack.enter_async_context(SentinelServer(master.port, config)) for _ in range(3)
+        ]
         deployment = SentinelDeployment([master, replica], list(sentinels))
         await wait_until_healthy(deployment.find_problem)
         yield deployment

@@ -1,0 +1,1 @@
+"""The deployments of each backend, their own faults, and their plans."""

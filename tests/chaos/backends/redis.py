@@ -1,0 +1,255 @@
+"""Redis and Valkey: a single server, Cluster and Redlock."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from functools import partial
+from typing import ClassVar, Literal
+
+from aiodlock.testing import LockServer, lock_server
+from tests.chaos.config import ClientConfig
+from tests.chaos.deployment import Deployment
+from tests.chaos.faults import (
+    CLIENT_FAULTS,
+    QUORUM_FAULTS,
+    SHORT_FAULT_S,
+    ChaosEnvironment,
+    ChaosPlan,
+    FaultType,
+    freeze_servers,
+    kill,
+)
+from tests.chaos.history import ALL, NOBODY, PROXIED, FaultScope
+from tests.chaos.workload import EXCLUSIVE_LOCKS, READ_WRITE_LOCK
+from tests.support.internals import _keys
+from tests.support.proxy import ChaosProxy, FaultRule
+from tests.support.redis.keys import get_ttls, leftover_keys
+from tests.support.servers.redis import (
+    admin_client,
+    execute_command,
+    get_info,
+    lock_slot,
+    start_cluster,
+)
+
+TOMBSTONE_TTL_S = 60.0
+FENCE_TTL_S = 86_400.0
+PROXY_FAULT_TIMEOUT_S = 1.0
+
+
+class RedisDeployment(Deployment):
+    """What all deployments of Redis servers have in common."""
+
+    permanent_keys: ClassVar[tuple[str, ...]] = ()
+
+    async def get_primaries(self) -> list[LockServer]:
+        return self.servers
+
+    async def find_problem(self) -> str:
+        return ""  # A Redis server is ready as soon as it has started.
+
+    async def find_leftovers(self) -> list[str]:
+        """Return the keys of holders and waiters, and keys with a missing or excessive TTL."""
+        keys: list[str] = []
+        for server in await self.get_primaries():
+            async with admin_client(server) as redis:
+                keys += await leftover_keys(redis, ignore_tombstones=True)
+                for key, ttl_ms in (await get_ttls(redis)).items():
+                    max_ttl_s = FENCE_TTL_S if key.endswith(":fence") else TOMBSTONE_TTL_S
+                    if not 0 < ttl_ms <= max_ttl_s * 1000 and ttl_ms != -2:
+                        keys.append(f"{key} with a TTL of {ttl_ms} ms")
+        return [key for key in keys if not key.startswith(self.permanent_keys)]
+
+    async def get_version(self) -> str:
+        info = await get_info(self.servers[0], "server")
+        name = info.get("server_name", "redis")
+        return f"{name.capitalize()} {info[f'{name}_version']}"
+
+
+class SingleServer(RedisDeployment):
+    is_resp = True
+    server_args: ClassVar[tuple[str, ...]] = ()
+
+    @property
+    def server(self) -> LockServer:
+        return self.servers[0]
+
+    @property
+    def proxy(self) -> ChaosProxy:
+        return self.proxies[self.server]
+
+    async def start_servers(self) -> ClientConfig:
+        self.servers = [await self.enter_async_context(lock_server(*self.server_args))]
+        return ClientConfig("redis://{hosts}", [self.server.port])
+
+
+class PersistentServer(SingleServer):
+    server_args = ("--appendonly", "yes", "--appendfsync", "always")
+
+
+class Cluster(RedisDeployment):
+    async def start_servers(self) -> ClientConfig:
+        # With the short default timeout, a busy machine would make the cluster stop serving.
+        cluster = start_cluster("--cluster-node-timeout", "60000")
+        self.cluster = await self.enter_async_context(cluster)
+        self.servers = self.cluster.nodes
+        return ClientConfig("cluster", [node.port for node in self.servers])
+
+
+class Redlock(RedisDeployment):
+    """Five nodes without persistence, which restart after the documented delay."""
+
+    locks = (*EXCLUSIVE_LOCKS, READ_WRITE_LOCK)
+    restart_delay_s = max(RedisDeployment.ttls_s)
+
+    @property
+    def recovery_s(self) -> float:
+        # A client skips a failed node for up to a second, and polls at least once a second.
+        return self.expiry_s + 2.0
+
+    async def start_servers(self) -> ClientConfig:
+        self.servers = [await self.enter_async_context(lock_server()) for _ in range(5)]
+        return ClientConfig("redlock", [node.port for node in self.servers])
+
+
+# Faults of a single server
+
+
+async def freeze_briefly(env: ChaosEnvironment[SingleServer]) -> FaultScope:
+    env.deployment.server.pause()
+    await asyncio.sleep(SHORT_FAULT_S)
+    env.deployment.server.resume()
+    return ALL
+
+
+async def send_command(command: str, env: ChaosEnvironment[SingleServer]) -> FaultScope:
+    await execute_command(env.deployment.server, *command.split())
+    return ALL
+
+
+async def kill_connections(env: ChaosEnvironment[SingleServer]) -> FaultScope:
+    for client_type in env.rng.choice([("NORMAL",), ("PUBSUB",), ("NORMAL", "PUBSUB")]):
+        await send_command(f"CLIENT KILL TYPE {client_type}", env)
+    return ALL
+
+
+async def delete_keys(env: ChaosEnvironment[SingleServer]) -> FaultScope:
+    """Delete the key of an exclusive lock and a random subset of its auxiliary keys."""
+    keys = _keys.build_keys("aiodlock:", env.rng.choice(EXCLUSIVE_LOCKS))
+    side_keys = env.rng.sample([keys.fence, keys.queue, keys.alive], env.rng.randrange(4))
+    deleted = await execute_command(env.deployment.server, "DEL", keys.lock, *side_keys)
+    return ALL if deleted else NOBODY
+
+
+async def evict(env: ChaosEnvironment[SingleServer]) -> FaultScope:
+    """Lower `maxmemory` until the server has evicted the keys of the exclusive locks."""
+    server = env.deployment.server
+    keys = [_keys.build_keys("aiodlock:", name).lock for name in EXCLUSIVE_LOCKS]
+
+    async def count_evicted() -> int:
+        return int((await get_info(server, "stats"))["evicted_keys"])
+
+    before = await count_evicted()
+    await send_command("CONFIG SET maxmemory-policy allkeys-lru maxmemory 1", env)
+    for _ in range(200):
+        if not await execute_command(server, "EXISTS", *keys):
+            break
+    await send_command("CONFIG SET maxmemory 0", env)
+    return ALL if await count_evicted() > before else NOBODY
+
+
+async def reset_one_type(env: ChaosEnvironment[SingleServer]) -> FaultScope:
+    """Reset either the command connections or the subscriber connections."""
+    types: list[Literal["commands", "inbox"]] = ["commands", "inbox"]
+    return PROXIED if env.deployment.proxy.kill_connections(env.rng.choice(types)) else NOBODY
+
+
+async def half_open_subscribers(env: ChaosEnvironment[SingleServer]) -> FaultScope:
+    return PROXIED if env.deployment.proxy.half_open_subscribers() else NOBODY
+
+
+async def inject_proxy_fault(
+    start_fault: Callable[[ChaosProxy, float], FaultRule], env: ChaosEnvironment[SingleServer]
+) -> FaultScope:
+    """Apply a proxy rule until it is exhausted or `PROXY_FAULT_TIMEOUT_S` has passed.
+
+    `start_fault` receives a random delay in seconds, which may exceed the request timeout.
+    """
+    fault = start_fault(env.deployment.proxy, env.rng.uniform(0.1, 1.2))
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(PROXY_FAULT_TIMEOUT_S):
+            await fault.exhausted.wait()
+    if fault.hits:
+        await asyncio.sleep(fault.seconds)
+    env.deployment.proxy.heal()
+    return PROXIED if fault.hits else NOBODY
+
+
+# Cluster faults
+
+
+async def move_slot(env: ChaosEnvironment[Cluster]) -> FaultScope:
+    """Migrate a lock's slot to another primary, pausing between the steps."""
+    cluster, slot = env.deployment.cluster, lock_slot(env.rng.choice(env.deployment.locks))
+    source = await cluster.get_primary(slot)
+    target = env.rng.choice([node for node in cluster.nodes if node is not source])
+    await cluster.begin_move(slot, source, target)
+    await asyncio.sleep(env.rng.uniform(0, SHORT_FAULT_S))
+    await cluster.move_keys(slot, source, target)
+    await asyncio.sleep(env.rng.uniform(0, SHORT_FAULT_S))
+    await cluster.end_move(slot, source, target)
+    return ALL
+
+
+PROXY_RULES: dict[str, Callable[[ChaosProxy, float], FaultRule]] = {
+    "lose replies": lambda proxy, _: proxy.drop_replies(2, b"EVALSHA", close=True),
+    "delay replies": lambda proxy, seconds: proxy.delay_replies(seconds, b"EVALSHA", n=3),
+    "delay requests": lambda proxy, seconds: proxy.delay_requests(seconds, b"EVALSHA", n=3),
+    "lose messages": lambda proxy, _: proxy.drop_messages(3),
+    "delay messages": lambda proxy, seconds: proxy.delay_messages(seconds, n=3),
+}
+FREEZE_ALL = FaultType("freeze all servers", partial(freeze_servers, "all servers"), needs="loss")
+# The faults of a single server that must never lead to two holders.
+SAFE_FAULTS = (
+    *CLIENT_FAULTS,
+    FREEZE_ALL,
+    FaultType("freeze briefly", freeze_briefly),
+    FaultType("SCRIPT FLUSH", partial(send_command, "SCRIPT FLUSH")),
+    FaultType("CLIENT KILL", kill_connections),
+    FaultType("reset some connections", reset_one_type, needs="client"),
+    FaultType("half-open subscribers", half_open_subscribers, needs="client"),
+    *(
+        FaultType(name, partial(inject_proxy_fault, start_fault), needs="client")
+        for name, start_fault in PROXY_RULES.items()
+    ),
+)
+DATA_LOSS_FAULTS = (
+    kill("all servers", "overlaps"),
+    FaultType("FLUSHALL", partial(send_command, "FLUSHALL"), "overlaps"),
+    FaultType("delete keys", delete_keys, "overlaps"),
+    FaultType("evict keys", evict, "overlaps"),
+)
+
+PLANS = (
+    ChaosPlan(
+        "persistent",
+        "Single server, `appendfsync always`",
+        PersistentServer,
+        (*SAFE_FAULTS, kill("all servers")),
+    ),
+    ChaosPlan(
+        "volatile",
+        "Single server that loses its data",
+        SingleServer,
+        (*SAFE_FAULTS, *DATA_LOSS_FAULTS),
+    ),
+    ChaosPlan(
+        "cluster",
+        "Cluster, three primaries",
+        Cluster,
+        (*CLIENT_FAULTS, FREEZE_ALL, FaultType("move a slot", move_slot)),
+    ),
+    ChaosPlan("redlock", "Redlock, five nodes", Redlock, (*CLIENT_FAULTS, *QUORUM_FAULTS)),
+)

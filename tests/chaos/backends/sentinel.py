@@ -1,0 +1,185 @@
+"""A Redis primary and a replica under three Sentinels, with and without `failover_grace`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Any, ClassVar
+
+from redis.exceptions import ResponseError
+
+from aiodlock.testing import LockServer
+from tests.chaos.backends.redis import RedisDeployment
+from tests.chaos.config import ClientConfig
+from tests.chaos.deployment import wait_until_solved
+from tests.chaos.faults import (
+    CLIENT_FAULTS,
+    QUORUM_FAULTS,
+    SHORT_FAULT_S,
+    ChaosEnvironment,
+    ChaosPlan,
+    FaultType,
+    disconnect,
+    freeze,
+    kill,
+)
+from tests.chaos.history import ALL, FaultScope, Permits
+from tests.support.internals import _keys
+from tests.support.servers.redis import (
+    DOWN_AFTER_S,
+    HOST,
+    SERVICE,
+    execute_command,
+    kill_or_pause,
+    start_sentinels,
+)
+
+NEVER_DOWN_S = 600.0
+SWITCHOVER_S = 2.0
+"""The documented time that Sentinel adds to a grace period."""
+
+
+class Sentinels(RedisDeployment):
+    """The Sentinels fail over only when a fault allows it, so a busy machine causes no failover."""
+
+    client_options: ClassVar[dict[str, Any]] = {}
+
+    @property
+    def voters(self) -> list[LockServer]:
+        return self.group.sentinels
+
+    async def start_servers(self) -> ClientConfig:
+        self.group = await self.enter_async_context(start_sentinels(down_after_s=NEVER_DOWN_S))
+        self.servers = [*self.group.servers, *self.voters]
+        for sentinel in self.voters:
+            await self._configure(sentinel)
+        ports = [sentinel.port for sentinel in self.voters]
+        return ClientConfig(f"sentinel:{SERVICE}", ports, self.client_options)
+
+    async def get_leader(self) -> LockServer:
+        return await self.group.get_master()
+
+    async def get_primaries(self) -> list[LockServer]:
+        return [await self.get_leader()]
+
+    async def find_problem(self) -> str:
+        return await self.group.find_problem()
+
+    async def restart(self, server: LockServer) -> None:
+        await super().restart(server)
+        if server in self.voters:
+            await self._configure(server)
+        else:
+            await self.assign_role(server)
+
+    async def assign_role(self, server: LockServer) -> None:
+        """Make `server` the primary or the replica. The Sentinels would take ten seconds."""
+        primary = await self.get_leader()
+        target = ("NO", "ONE") if server is primary else (HOST, primary.port)
+        await execute_command(server, "REPLICAOF", *target)
+
+    @contextlib.asynccontextmanager
+    async def allow_failover(self) -> AsyncIterator[None]:
+        await self._set_down_after(DOWN_AFTER_S)
+        yield
+        await self._set_down_after(NEVER_DOWN_S)
+
+    async def _set_down_after(self, seconds: float) -> None:
+        setting = ("down-after-milliseconds", int(seconds * 1000))
+        for sentinel in self.voters:
+            await execute_command(sentinel, "SENTINEL", "SET", SERVICE, *setting)
+
+    async def _configure(self, sentinel: LockServer) -> None:
+        # By default, a Sentinel that was frozen does nothing for 30 s, and it checks a server's
+        # role only every 10 s. Redis 6.2 cannot change these periods, so the plan is slower there.
+        periods = ("tilt-period", 500, "info-period", 1000)
+        with contextlib.suppress(ResponseError):
+            await execute_command(sentinel, "SENTINEL", "DEBUG", *periods)
+
+
+class SentinelsWithGrace(Sentinels):
+    # These leases can outlast the switchover, so some holders restore them on the new primary.
+    ttls_s = (1.0, 2.0, 4.0)
+    expiry_s = max(ttls_s)
+    client_options: ClassVar[dict[str, Any]] = {"failover_grace": expiry_s}
+    permanent_keys = (_keys.build_marker_key("aiodlock:"),)
+
+    @property
+    def recovery_s(self) -> float:
+        return super().recovery_s + SWITCHOVER_S + self.expiry_s
+
+
+async def fail_over(env: ChaosEnvironment[Sentinels]) -> FaultScope:
+    """Promote the replica while the old primary keeps running and accepting writes."""
+    group = env.deployment.group
+    old_primary = await group.get_master()
+
+    async def request_failover() -> str:
+        try:
+            if await group.get_master() is not old_primary:
+                return ""
+            await group.fail_over()
+        except ResponseError as error:  # It is in progress, or the replica is not ready for it.
+            return str(error)
+        return "the failover has only just started"
+
+    await wait_until_solved(request_failover)
+    await group.wait_for_failover(old_primary)
+    await asyncio.sleep(env.choose_any_s())
+    await env.deployment.assign_role(old_primary)
+    return ALL
+
+
+async def fail_over_unannounced(env: ChaosEnvironment[Sentinels]) -> FaultScope:
+    """Fail over while half of the clients reach the old primary, but none of the Sentinels."""
+    proxies = [env.deployment.proxies[sentinel] for sentinel in env.deployment.voters]
+    for proxy in proxies:
+        proxy.black_hole()
+    await fail_over(env)
+    for proxy in proxies:
+        proxy.heal(deliver=env.rng.random() < 0.5)
+    return ALL
+
+
+async def fail_over_unreplicated(env: ChaosEnvironment[Sentinels]) -> FaultScope:
+    """Interrupt replication briefly, then kill or freeze the primary."""
+    deployment, group = env.deployment, env.deployment.group
+    primary, replica = await group.get_master(), await group.get_replica()
+    signal_name = env.rng.choice(["SIGSTOP", "SIGKILL"])
+    await execute_command(replica, "REPLICAOF", HOST, 1)
+    await asyncio.sleep(SHORT_FAULT_S)
+    kill_or_pause(primary, signal_name)
+    async with deployment.allow_failover():
+        await group.wait_for_failover(primary)
+    if signal_name == "SIGKILL":
+        await deployment.restart(primary)
+    else:
+        primary.resume()
+        await deployment.assign_role(primary)
+    return ALL
+
+
+def _list_faults(after_data_loss: Permits) -> tuple[FaultType, ...]:
+    """Return the faults. A minority or a majority is one of Sentinels."""
+    return (
+        *CLIENT_FAULTS,
+        *QUORUM_FAULTS,
+        freeze("the leader"),
+        disconnect("the leader"),
+        kill("the leader", after_data_loss),
+        FaultType("fail over", fail_over, after_data_loss),
+        FaultType("fail over, unannounced", fail_over_unannounced, after_data_loss),
+        FaultType("fail over, unreplicated", fail_over_unreplicated, after_data_loss),
+    )
+
+
+PLANS = (
+    ChaosPlan("sentinel", "Sentinel", Sentinels, _list_faults("overlaps")),
+    ChaosPlan(
+        "grace",
+        "Sentinel with `failover_grace`",
+        SentinelsWithGrace,
+        _list_faults("lost shared leases"),
+    ),
+)

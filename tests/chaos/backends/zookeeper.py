@@ -1,0 +1,53 @@
+"""A ZooKeeper ensemble of three servers."""
+
+from __future__ import annotations
+
+import asyncio
+
+from aiodlock.testing import LockServer
+from tests.backends.zookeeper.harness import ZooKeeperHarness
+from tests.chaos.config import ClientConfig
+from tests.chaos.deployment import Deployment
+from tests.chaos.faults import CLIENT_FAULTS, CONSENSUS_FAULTS, ChaosPlan
+from tests.chaos.workload import EXCLUSIVE_LOCKS
+from tests.support.servers.zookeeper import TICK_S, start_ensemble
+
+PATH = "/chaos"
+SESSION_TIMEOUT_TTLS = 1.5
+
+
+class Ensemble(Deployment):
+    locks = EXCLUSIVE_LOCKS
+    ttls_s = (1.0, 2.0, 3.0)  # The longest leases can outlast an election.
+    expiry_s = SESSION_TIMEOUT_TTLS * max(ttls_s) + TICK_S
+
+    async def start_servers(self) -> ClientConfig:
+        self._members = self.enter_context(start_ensemble())
+        self.servers = [*self._members]
+        return ClientConfig(f"zookeeper://{{hosts}}{PATH}", [each.port for each in self._members])
+
+    async def get_leader(self) -> LockServer:
+        await self.wait_healthy()
+        return self._leader
+
+    async def find_problem(self) -> str:
+        modes = await asyncio.to_thread(lambda: [member.mode for member in self._members])
+        if sorted(modes) != ["follower", "follower", "leader"]:
+            return f"the modes are {modes}"
+        self._leader = self._members[modes.index("leader")]
+        return ""
+
+    async def find_leftovers(self) -> list[str]:
+        async with ZooKeeperHarness(self._members[0], PATH) as harness:
+            return await harness.leftovers()
+
+    async def get_version(self) -> str:
+        version = self._members[0].send_command("srvr").partition("version: ")[2]
+        return f"ZooKeeper {version.partition('-')[0]}"
+
+
+PLANS = (
+    ChaosPlan(
+        "zookeeper", "ZooKeeper, three servers", Ensemble, (*CLIENT_FAULTS, *CONSENSUS_FAULTS)
+    ),
+)

@@ -1,0 +1,108 @@
+"""The base class for the servers of a plan."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import ClassVar, TypeVar
+
+from aiodlock.testing import LockServer
+from tests.chaos.config import ClientConfig
+from tests.chaos.workload import ALL_LOCKS
+from tests.support.internals import _clock
+from tests.support.proxy import ChaosProxy
+
+T = TypeVar("T")
+
+RECOVERY_TIMEOUT_S = 90.0
+POLL_INTERVAL_S = 0.1
+
+
+class Deployment(AsyncExitStack, ABC):
+    """Running servers, each of which also has a proxy for half of the clients.
+
+    Attributes:
+        locks: The locks of the workload that the backend supports.
+        ttls_s: The TTLs that the workers use.
+        expiry_s: The longest time that the servers keep the lease of a client that is gone.
+        restart_delay_s: How long a killed server must stay down.
+        is_resp: Whether the proxies parse the traffic, which faults on single requests need.
+    """
+
+    locks: ClassVar[tuple[str, ...]] = ALL_LOCKS
+    ttls_s: ClassVar[tuple[float, ...]] = (0.5, 1.0, 1.5)
+    expiry_s: ClassVar[float] = 1.5
+    restart_delay_s: ClassVar[float] = 0.0
+    is_resp: ClassVar[bool] = False
+
+    servers: list[LockServer]
+    proxies: dict[LockServer, ChaosProxy]
+
+    @property
+    def recovery_s(self) -> float:
+        """The documented time for which a lock can stay unused after the servers have recovered."""
+        waiter_ttl_s = _clock.compute_waiter_ttl(max(self.ttls_s))
+        return max(self.expiry_s, waiter_ttl_s) + 2 * _clock.compute_poll_interval(waiter_ttl_s)
+
+    @property
+    def voters(self) -> list[LockServer]:
+        """The servers of which a majority must be up."""
+        return self.servers
+
+    @abstractmethod
+    async def start_servers(self) -> ClientConfig:
+        """Start the servers, set `servers`, and return how to connect to them."""
+
+    @abstractmethod
+    async def find_problem(self) -> str:
+        """Return "" if all servers are ready for the next fault, or else the problem."""
+
+    @abstractmethod
+    async def find_leftovers(self) -> list[str]:
+        """Return the stored data that should not exist while no lock is in use."""
+
+    @abstractmethod
+    async def get_version(self) -> str:
+        """Return the name and version of the server software."""
+
+    async def get_leader(self) -> LockServer:
+        """Return the server that orders the writes."""
+        return self.servers[0]
+
+    async def start(self) -> list[ClientConfig]:
+        """Start everything, and return the configuration of a direct and of a proxied client."""
+        direct = await self.start_servers()
+        self.proxies = {
+            server: await self.enter_async_context(ChaosProxy(server.port, is_resp=self.is_resp))
+            for server in self.servers
+        }
+        await self.wait_healthy()
+        routes = [(server.port, proxy.port) for server, proxy in self.proxies.items()]
+        return [direct, dataclasses.replace(direct, routes=routes)]
+
+    async def restart(self, server: LockServer) -> None:
+        """Start a killed server. `LockServer.restart` would block the proxies meanwhile."""
+        server._spawn(server.port)
+        assert await asyncio.to_thread(server._wait_ready), f"the port of {server} is in use"
+
+    async def wait_healthy(self) -> None:
+        await wait_until_solved(self.find_problem)
+
+
+async def poll_problem(find_problem: Callable[[], Awaitable[T]], timeout_s: float) -> T:
+    """Poll until `find_problem` finds nothing or `timeout_s` has passed. Return its last result."""
+    deadline = time.monotonic() + timeout_s
+    problem = await find_problem()
+    while problem and time.monotonic() < deadline:
+        await asyncio.sleep(POLL_INTERVAL_S)
+        problem = await find_problem()
+    return problem
+
+
+async def wait_until_solved(find_problem: Callable[[], Awaitable[str]]) -> None:
+    problem = await poll_problem(find_problem, RECOVERY_TIMEOUT_S)
+    assert not problem, f"timed out waiting for the servers: {problem}"

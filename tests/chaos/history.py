@@ -1,0 +1,97 @@
+"""The record of a run, which is all that the checker sees."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Literal
+
+from tests.chaos.fenced_counter import CounterState
+from tests.chaos.journal import HoldInterval, WaitInterval, WorkerLog
+from tests.chaos.workload import is_proxied
+
+Permits = Literal["nothing", "lost shared leases", "overlaps"]
+"""What docs/concepts/safety.md permits after a fault, apart from the expiry of leases."""
+
+
+@dataclass(frozen=True)
+class FaultScope:
+    """The clients that a fault affected.
+
+    Attributes:
+        worker: If set, only this worker was affected.
+        proxied: Only the clients behind the proxies were affected.
+        missed: The fault had no effect.
+        since_ns: When the fault began, if it first had to wait for a target.
+    """
+
+    worker: int | None = None
+    proxied: bool = False
+    missed: bool = False
+    since_ns: int = 0
+
+    def includes(self, worker: int, task: int) -> bool:
+        if self.missed or (self.proxied and not is_proxied(worker, task)):
+            return False
+        return self.worker in (None, worker)
+
+
+ALL, PROXIED, NOBODY = FaultScope(), FaultScope(proxied=True), FaultScope(missed=True)
+
+
+@dataclass(frozen=True)
+class InjectedFault:
+    """One injected fault. It ends when the servers have recovered."""
+
+    name: str
+    permits: Permits
+    begin_ns: int
+    end_ns: int
+    scope: FaultScope = ALL
+
+    def intersects(self, since_ns: int, until_ns: int) -> bool:
+        return self.end_ns >= since_ns and self.begin_ns <= until_ns
+
+    def affects(self, interval: HoldInterval | WaitInterval) -> bool:
+        return self.intersects(*interval.span_ns) and self.scope.includes(
+            interval.worker, interval.task
+        )
+
+
+@dataclass
+class RunHistory:
+    """Everything recorded during a run.
+
+    Attributes:
+        locks: The locks that the workers used.
+        recovery_s: The documented time for which a lock can stay unused after a fault.
+        max_section_s: The duration of the longest critical section.
+        finish_ns: When the workers were asked to acquire their locks once more and finish.
+        wall_offset_ns: The wall clock minus the clock used in the journals.
+        injected: The injected faults, in order.
+        counters: The fenced counter of each lock.
+        leftovers: What remained on the servers after the last release.
+    """
+
+    locks: tuple[str, ...]
+    recovery_s: float
+    max_section_s: float
+    started_ns: int
+    finish_ns: int = 0
+    wall_offset_ns: int = 0
+    injected: list[InjectedFault] = field(default_factory=list)
+    logs: list[WorkerLog] = field(default_factory=list)
+    counters: dict[str, CounterState] = field(default_factory=dict)
+    leftovers: list[str] = field(default_factory=list)
+
+    @property
+    def holds(self) -> list[HoldInterval]:
+        """The critical sections that have ended, in the order in which they began."""
+        holds = (hold for log in self.logs for hold in log.holds)
+        return sorted(holds, key=lambda hold: hold.enter_ns)
+
+    @property
+    def waits(self) -> list[WaitInterval]:
+        return [wait for log in self.logs for wait in log.waits]
+
+    def get_holds(self, lock: str) -> list[HoldInterval]:
+        return [hold for hold in self.holds if hold.style.lock == lock]

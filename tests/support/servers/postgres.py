@@ -1,0 +1,46 @@
+"""PostgreSQL servers that replicate synchronously."""
+
+from __future__ import annotations
+
+import shutil
+
+from tests.support.internals import _PostgresServer
+
+_SETTINGS = (
+    "--synchronous_standby_names=standby",
+    "--wal_keep_size=256MB",  # A standby that was down must be able to catch up.
+    "--wal_retrieve_retry_interval=100ms",
+)
+
+
+class ReplicatedPostgres(_PostgresServer):
+    """A primary whose commits wait for a standby, or the standby of `primary`.
+
+    After a promotion, the commits of a former standby wait for a standby too.
+    """
+
+    def __init__(self, primary: ReplicatedPostgres | None = None) -> None:
+        super().__init__(*_SETTINGS)
+        self._first_primary = primary
+
+    def copy_from(self, primary: ReplicatedPostgres) -> None:
+        """Replace the data of this stopped server, so that it starts as a standby."""
+        shutil.rmtree(self._data_dir, ignore_errors=True)
+        self._run_program(
+            "pg_basebackup",
+            *(f"--dbname={primary.url}", f"--pgdata={self._data_dir}", "--wal-method=fetch"),
+            *("--checkpoint=fast", "--no-sync", "--no-manifest"),
+        )
+        (self._data_dir / "standby.signal").touch()
+        (self._data_dir / "postgresql.auto.conf").write_text(
+            f"primary_conninfo = '{primary.url}?application_name=standby'\n"
+        )
+
+    def _init_data_dir(self) -> None:
+        if (primary := self._first_primary) is None:
+            super()._init_data_dir()
+            return
+        self._bin_dir, self._user = primary._bin_dir, primary._user
+        if self._user is not None:
+            shutil.chown(self._data_dir.parent, self._user)
+        self.copy_from(primary)
