@@ -59,6 +59,7 @@ class ClientLifecycle:
         self.is_closed = False
         self._is_in_block = False
         self._close_task: asyncio.Task[None] | None = None
+        self._pid = os.getpid()
         _lifecycles.add(self)
 
     def enable_stall_guard(self, max_stall: float) -> None:
@@ -85,8 +86,9 @@ class ClientLifecycle:
             raise RuntimeError(
                 f"The LockClient is closed; use `{get_with_keyword()} client` to reopen it"
             )
-        if runtime is not None:
-            self._detach_from_closed_loop(runtime)
+        self._reset_if_forked()
+        if self.runtime is not None:
+            self._detach_from_closed_loop(self.runtime)
         self.runtime = runtime = self._create_runtime()
         return runtime
 
@@ -185,6 +187,7 @@ class ClientLifecycle:
         self._factory.recreate_resources()
 
     def _start_closing(self) -> asyncio.Task[None]:
+        self._reset_if_forked()
         self._clear_stale_close_task()
         loop = asyncio.get_running_loop()
         if self._close_task is None:
@@ -229,8 +232,14 @@ class ClientLifecycle:
         finally:
             await self._factory.aclose()
 
+    def _reset_if_forked(self) -> None:
+        # By default, uWSGI forks without running the handlers of `os.register_at_fork`.
+        if self._pid != os.getpid():
+            self.reset_after_fork()
+
     def reset_after_fork(self) -> None:
         """Reset the client in a forked child, without touching the parent's connections."""
+        self._pid = os.getpid()
         if self.runtime is not None:
             self.runtime.abandon_without_loop()
         _inherited_resources.append((self.runtime, self._factory.detach_inherited_resources()))

@@ -25,6 +25,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, Generic, TypeVar
 
+from .clock import now
 from .tasks import blocking_caller, get_current_task_or_none, get_running_loop_or_none
 
 _T = TypeVar("_T")
@@ -299,6 +300,10 @@ class _BackgroundLoop(asyncio.SelectorEventLoop):
         if hasattr(os, "eventfd"):  # Linux only.
             self._event_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
             self.add_reader(self._event_fd, self._run_submitted, self._event_fd)
+
+    def time(self) -> float:
+        # Use the same clock as the leases. An application's tests may freeze `time.monotonic`.
+        return now()
 
     def submit(self, callback: Callable[[], None]) -> None:
         """Schedule `callback` to run on this loop. This method can be called from any thread.

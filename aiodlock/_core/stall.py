@@ -59,17 +59,23 @@ _OVERDUE_FRACTION: Final = 0.6
 _MAX_STACK_FRAMES: Final = 30
 _MUTEX_WAIT_S: Final = 0.01
 
-# The mutex is reentrant, because the garbage collector can run `Lease.__del__` in a thread that
-# already holds it. It comes from `_thread`, because gevent replaces `threading.RLock` with a lock
-# for greenlets, and this mutex must synchronize OS threads.
-_mutex = _thread.RLock()
+# The mutex, keyed by process ID. A forked child needs its own, because a thread that does not exist
+# in the child may have held the parent's. uWSGI forks without running `os.register_at_fork` hooks.
+_mutexes: dict[int, _thread.RLock] = {}
+
+
+def _get_mutex() -> _thread.RLock:
+    # The mutex is reentrant, because the garbage collector can run `Lease.__del__` in a thread that
+    # already holds it. It comes from `_thread`, because gevent replaces `threading.RLock` with a
+    # lock for greenlets, and this mutex must synchronize OS threads.
+    return _mutexes.get(pid := os.getpid()) or _mutexes.setdefault(pid, _thread.RLock())
 
 
 def _locked() -> contextlib.AbstractContextManager[object]:
     """Return a context manager that holds the mutex. Do no I/O and call no user code inside it."""
     # When the interpreter is finalizing, no other thread runs anymore. A daemon thread may have
     # been stopped while it held the mutex, so a finalizer that waited for the mutex would hang.
-    return contextlib.nullcontext() if sys.is_finalizing() else _mutex
+    return contextlib.nullcontext() if sys.is_finalizing() else _get_mutex()
 
 
 @contextlib.asynccontextmanager
@@ -79,23 +85,17 @@ async def _locked_async() -> AsyncIterator[None]:
     If another thread holds the mutex, this function waits for it in short intervals, and lets
     other tasks run in between.
     """
-    while not _mutex.acquire(timeout=_MUTEX_WAIT_S):  # noqa: ASYNC110 - a thread holds the mutex
+    mutex = _get_mutex()
+    while not mutex.acquire(timeout=_MUTEX_WAIT_S):  # noqa: ASYNC110 - a thread holds the mutex
         await asyncio.sleep(_MUTEX_WAIT_S)
     try:
         yield
     finally:
-        _mutex.release()
-
-
-def _replace_mutex_after_fork() -> None:
-    # If another thread held the mutex at the time of the fork, the mutex would stay locked forever,
-    # because that thread does not exist in the child process.
-    global _mutex  # noqa: PLW0603
-    _mutex = _thread.RLock()
+        mutex.release()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_replace_mutex_after_fork)
+    os.register_at_fork(after_in_child=_mutexes.clear)  # A child can reuse an ancestor's ID.
 
 
 class SharedStateMachine(LeaseStateMachine):

@@ -136,9 +136,9 @@ class CooldownShortener:
         # new run has started meanwhile, the value is different, so that run is not interrupted.
         if await get_inspector(self._lock).break_lease(holder.value):
             _log.warning(
-                "Job %r now runs every %g s, but its previous run used a longer interval. This "
-                "instance ended that interval %.0f s early so that the next run can start. "
-                "No action is needed.",
+                "Job %r runs every %g s, but its previous run used a longer interval, or the "
+                "server's clock was set back. This instance ended that interval %.0f s early so "
+                "that the next run can start. No action is needed.",
                 self._lock.name,
                 self._every,
                 ttl_left,

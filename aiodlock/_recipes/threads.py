@@ -79,7 +79,7 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
     # Use a plain future instead of a task. asyncio.run() cancels every task at shutdown, and a
     # cancelled task would appear finished while the thread was still running.
     future = asyncio.get_running_loop().run_in_executor(
-        _get_executor(), contextvars.copy_context().run, call
+        _get_executor(os.getpid()), contextvars.copy_context().run, call
     )
     try:
         await asyncio.wait((future,))
@@ -99,7 +99,9 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
 
 
 @functools.cache
-def _get_executor() -> ThreadPoolExecutor:
+def _get_executor(_pid: int) -> ThreadPoolExecutor:
+    # The process ID is part of the cache key, because uWSGI runs no fork handlers by default.
+    #
     # Reconnecting needs the event loop's default executor for DNS lookups. If the protected work
     # could fill that executor, one dropped connection would cost the client all its leases.
     return ThreadPoolExecutor(_MAX_THREADS, thread_name_prefix="aiodlock run_in_thread")

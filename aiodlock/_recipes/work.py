@@ -17,6 +17,7 @@ from .._core import clock
 from .._core.errors import LeaseLostError, LostReason
 from .._core.lease import Lease, get_controller
 from .._core.options import Backoff, compute_delay
+from .._core.scope import RepeatedCancellation
 from .._core.tasks import wait_shielded
 from .._core.validation import describe_value
 
@@ -74,7 +75,8 @@ async def run_work(
     except asyncio.CancelledError as cancel_error:
         cancelled = cancel_error
     has_timed_out = cancelled is None and not work_task.done()
-    if was_cancelled := work_task.cancel():
+    if was_cancelled := not work_task.done():
+        RepeatedCancellation(work_task, lease.name).cancel()
         cancelled = await wait_for_exit(work_task) or cancelled
     error = _get_task_error(work_task)
     if has_timed_out:

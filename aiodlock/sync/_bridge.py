@@ -12,8 +12,8 @@ from typing import Any, Generic, TypeVar
 from .._core import background_loop
 from .._core.background_loop import Call
 from .._core.errors import LeaseLostError
-from .._core.lock import pop_entry_for_exiting_block
-from .._core.tasks import get_current_owner, get_running_loop_or_none
+from .._core.lock import OpenBlocks
+from .._core.tasks import get_running_loop_or_none
 
 _T = TypeVar("_T")
 
@@ -54,7 +54,6 @@ class _Block(Generic[_T]):
     def __init__(self, manager: AbstractAsyncContextManager[Any], value: _T) -> None:
         self.manager = manager
         self.value = value
-        self.owner = get_current_owner()
 
 
 class BlockingContextManager(Generic[_T]):
@@ -67,8 +66,7 @@ class BlockingContextManager(Generic[_T]):
     def __init__(self, name: object, wait_timeout: float | None) -> None:
         self._name = name  # Used only in error messages.
         self._wait_timeout = wait_timeout  # How long entering a block can wait for the lock.
-        # The open `with` blocks, newest last. Only the background loop modifies this list.
-        self._blocks: list[_Block[_T]] = []
+        self._blocks: OpenBlocks[_Block[_T]] = OpenBlocks()  # Only the background loop uses this.
 
     async def _open_block(self) -> tuple[AbstractAsyncContextManager[Any], _T]:
         """Enter an async context manager, and return it along with the value for `with ... as`."""
@@ -76,7 +74,7 @@ class BlockingContextManager(Generic[_T]):
 
     def __enter__(self) -> _T:
         check_wait_allowed(self._name, self._wait_timeout)
-        return acquire(self._enter, self._undo_enter).value
+        return acquire(self._enter, lambda _: self._exit(None)).value
 
     def __exit__(
         self,
@@ -104,15 +102,11 @@ class BlockingContextManager(Generic[_T]):
 
     async def _enter(self) -> _Block[_T]:
         block = _Block(*await self._open_block())
-        self._blocks.append(block)
+        self._blocks.add(block)
         return block
 
-    async def _undo_enter(self, block: _Block[_T]) -> None:
-        self._blocks.remove(block)
-        await block.manager.__aexit__(None, None, None)
-
     async def _exit(self, error: BaseException | None) -> None:
-        block = pop_entry_for_exiting_block(self._blocks, lambda b: b.owner, None, self._name)
+        block = self._blocks.pop_exiting(None, self._name)
         if isinstance(error, GeneratorExit):
             # The block is in a generator that is being closed. If `__aexit__` received the
             # `GeneratorExit`, it would schedule the release without waiting for it. A blocking

@@ -303,7 +303,7 @@ class LockClient:
         acquire one.
 
         A lease that another thread is using in a `with` block is marked as lost with the reason
-        `CLOSED`, and is released when the block exits. If the block does not exit within 5 s, the
+        `CLOSED`, and is released when the block exits. If the block does not exit within 6 s, the
         lease is left to expire. If you call `close` from inside a `with lock` block, for example in
         a signal handler, that block's lease is also left to expire.
 

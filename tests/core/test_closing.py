@@ -42,7 +42,7 @@ from tests.support.timing import approx_s
 
 QUEUE = f"{KEY}:queue"
 # How long `aclose()` waits for `async with` bodies to exit.
-BODY_EXIT_TIMEOUT_S = 5.0
+BODY_EXIT_TIMEOUT_S = 6.0
 
 
 def list_library_tasks() -> list[str]:
@@ -219,12 +219,12 @@ async def test_closing_client_stops_extending_a_stolen_lease(
     await holder.wait_lost()
 
 
-async def test_close_stops_waiting_for_a_body_after_five_seconds(
+async def test_close_stops_waiting_for_a_body_after_six_seconds(
     make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The client logs one warning and stops extending the lease, which then expires."""
     locks = make_client()
-    holder = HolderTask(locks.lock("n", ttl=1.0), cleanup_s=2 * BODY_EXIT_TIMEOUT_S)
+    holder = HolderTask(locks.lock("n", ttl=1.0, on_lost="raise"))
     await holder.wait_acquired()
     began = time.monotonic()
     await locks.aclose()

@@ -119,7 +119,7 @@ async def test_background_loop_runs_while_another_thread_holds_the_mutex(
 ) -> None:
     """A signal handler or finalizer in that thread may be waiting for the blocking client."""
     async with make_client(max_stall=1).lock("x"):
-        with _stall._mutex:
+        with _stall._get_mutex():
             block_the_loop(3 * _stall.PROBE_INTERVAL_S)  # The guard now wants the mutex.
             is_responsive = threading.Event()
             background_loop.get_loop().submit(is_responsive.set)
@@ -131,7 +131,7 @@ async def test_valid_lease_is_readable_while_another_thread_holds_the_mutex(
 ) -> None:
     """The other thread may be in a finalizer that waits for a mutex of the reading thread."""
     async with make_client(max_stall=1).lock("x") as lease:
-        with ThreadPoolExecutor(1) as pool, _stall._mutex:
+        with ThreadPoolExecutor(1) as pool, _stall._get_mutex():
             assert pool.submit(lambda: lease.is_held).result(HANG_TIMEOUT_S)
 
 
@@ -296,7 +296,7 @@ locks = LockClient.from_url(url, max_stall=30)
 def hold_mutex_until(event):
     held = threading.Event()
     def hold():
-        with stall._mutex:
+        with stall._get_mutex():
             held.set()
             event.wait()
     threading.Thread(target=hold, daemon=True).start()

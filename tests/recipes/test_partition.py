@@ -25,7 +25,7 @@ from aiodlock.testing import LockServer, lose_lease, server_unreachable
 from tests.conftest import MakeClient
 from tests.support.cancellation import cancel_at_every_step
 from tests.support.cli_runner import CliRunner
-from tests.support.internals import _group, _item_source, _item_worker, _member
+from tests.support.internals import _group, _item_source, _member
 from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
 from tests.support.redis.keys import is_clean
 from tests.support.servers import redis as redis_servers
@@ -199,12 +199,8 @@ async def test_serve_is_restarted_with_backoff_and_a_new_lease(
 
 
 async def test_serve_that_ignores_cancellation_delays_only_its_item(
-    group: PartitionGroup,
-    make_client: MakeClient,
-    caplog: pytest.LogCaptureFixture,
-    monkeypatch: pytest.MonkeyPatch,
+    group: PartitionGroup, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(_item_worker, "_STUCK_WARNING_DELAY_S", 0.05)
     group.body = lambda: group.ignore_cancel() if len(group.starts) == 1 else asyncio.Event().wait()
     group.join(make_client())
     await group.wait_for_counts(11)
@@ -212,8 +208,6 @@ async def test_serve_that_ignores_cancellation_delays_only_its_item(
     group.join(make_client())
     await group.wait_for_counts(1, 10)
     stuck = group.starts[0][1]
-    warning = f"serve() for lock {stuck.name!r} is still running"
-    await wait_until(lambda: warning in caplog.text, 0.06)
     assert (stuck.is_held, group.members[0].done()) == (True, False)
     group.can_finish.set()
     await group.wait_for_counts(11)

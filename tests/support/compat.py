@@ -1,10 +1,9 @@
-"""Skip markers and options for running the tests on old versions of redis-py and anyio."""
+"""Skip markers and options for running the tests on old versions of redis-py."""
 
 from __future__ import annotations
 
 import inspect
 import re
-from importlib.metadata import version
 from typing import Any, Final
 
 import pytest
@@ -20,7 +19,6 @@ _REDIS_PARAMETERS: Final = inspect.signature(Redis).parameters
 # redis-py 5.2 has no load balancing strategies, but the cluster tests must be importable.
 ROUND_ROBIN: Final = cluster.LoadBalancingStrategy.ROUND_ROBIN if HAS_CLUSTER_SUPPORT else None
 
-ANYIO_VERSION: Final = tuple(map(int, version("anyio").split(".")[:2]))
 REQUIRES_CLUSTER_SUPPORT: Final = pytest.mark.skipif(
     not HAS_CLUSTER_SUPPORT, reason="locks on a cluster need redis-py 7.4"
 )

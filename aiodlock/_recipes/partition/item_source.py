@@ -17,6 +17,7 @@ from typing import Final, TypeAlias
 
 from ..._core.errors import LockError
 from ..._core.lock import Lock
+from ..._core.scope import RepeatedCancellation
 from ..._core.tasks import cancel_and_wait_shielded
 from .group import PartitionGroup
 
@@ -66,6 +67,8 @@ class ItemSource:
         try:
             await asyncio.shield(load_task)
         finally:
+            if not load_task.done():
+                RepeatedCancellation(load_task, self._group.name)
             await cancel_and_wait_shielded(load_task)
         if load_task.result().keys() != self.locks.keys():
             self.locks = load_task.result()

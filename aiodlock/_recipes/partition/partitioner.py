@@ -130,7 +130,7 @@ class Partitioner:
         Without the background task, no items are served, so the block must not keep running.
         """
         if not task.cancelled() and task.exception() and self._scope is not None:
-            self._scope.cancel()
+            self._scope.cancel(self.name)
 
     async def _stop_member(self) -> asyncio.CancelledError | None:
         """Cancel the background task, and wait until it and all `serve` calls have ended.

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeAlias
+from typing import Any, TypeAlias
 
 from ..._core.errors import LeaseLostError, LockError
 from ..._core.lease import Lease
@@ -22,9 +22,6 @@ from ..work import FailureBackoff, log_lease_lost, run_work
 _log = logging.getLogger("aiodlock")
 
 ServeFunction: TypeAlias = Callable[[str, Lease], Coroutine[Any, Any, object]]
-
-# Warn if `serve` is still running this long after it was cancelled.
-_STUCK_WARNING_DELAY_S: Final = 3.0
 
 
 class ItemWorker:
@@ -92,10 +89,6 @@ class ItemWorker:
         """
         assert self.lease is not None
         self.is_stopping, was_held, cancelled = True, self.lease.is_held, None
-        warning_delay_s = min(_STUCK_WARNING_DELAY_S, self._lock.ttl)
-        warning_timer = asyncio.get_running_loop().call_later(
-            warning_delay_s, self._warn_serve_still_running, warning_delay_s
-        )
         while not work_task.done():
             try:
                 await asyncio.wait((work_task,))
@@ -104,14 +97,4 @@ class ItemWorker:
                 if was_held and not self.lease.is_held:
                     was_held = False
                     work_task.cancel()
-        warning_timer.cancel()
         return cancelled
-
-    def _warn_serve_still_running(self, seconds: float) -> None:
-        _log.warning(
-            "serve() for lock %r is still running %g s after it was cancelled; "
-            "the lock will not be released until serve() exits",
-            self._lock.name,
-            seconds,
-            extra={"lock_name": self._lock.name},
-        )

@@ -59,6 +59,7 @@ class GraceRedisModel(SharedRedisModel):
         is_new_term = marker_id != self.replication_id or client_epoch not in (b"", epoch)
         if is_new_term:
             epoch, stored_ms, number = client_epoch, b"0", b"%d" % self.now_us
+        number = b"%d" % min(int(number), self.now_us)
         grace_ms = max(int(stored_ms), client_grace_ms)
         marker = b"%s:%s:%d:%s" % (self.replication_id, epoch, grace_ms, number)
         self.put(key, marker, None)

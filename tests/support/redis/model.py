@@ -369,7 +369,12 @@ class RedisModel:
         """Store a quorum's fencing token, unless the counter is larger or invalid."""
         counter = self.get_counter(fence)
         if counter is not None and counter < int(fencing_token):
-            self.put(fence, fencing_token, FENCE_TTL_MS)
+            self.write_counter(fence, int(fencing_token))
+
+    def write_counter(self, fence: bytes, fencing_token: int) -> None:
+        """Store a fencing token until a day after its time or the current time, if later."""
+        from_ms = max(fencing_token, self.now_us) // 1_000_000 * 1000
+        self.put(fence, b"%d" % fencing_token, from_ms + FENCE_TTL_MS - self.now_ms)
 
     # Redis commands that the scripts use
 
@@ -561,7 +566,7 @@ class _LockKeys:
 
     def _next_fencing_token(self) -> int:
         fencing_token = max(self.last_fencing_token() + 1, self._server.now_us)
-        self._server.put(self.fence, b"%d" % fencing_token, FENCE_TTL_MS)
+        self._server.write_counter(self.fence, fencing_token)
         return fencing_token
 
     # Wait queue

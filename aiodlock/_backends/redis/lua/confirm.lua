@@ -22,6 +22,7 @@
 local lock_key, counter_key = KEYS[1], KEYS[2]
 local token, ttl_str, fencing_str = ARGV[1], ARGV[2], ARGV[3]
 
+-- include clock
 -- include extend_ttl
 -- include raise_counter
 

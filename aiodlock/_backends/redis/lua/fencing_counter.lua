@@ -24,9 +24,12 @@ local function read_counter()
   end
 end
 
--- Store the last fencing token for one day (86400 s).
-local function write_counter(fencing_str)
-  redis.call('SET', counter_key, fencing_str, 'EX', 86400)
+-- Store the last fencing token until one day (86400 s) after the time that it represents, or after
+-- `from_us` if that is given. If the clock has been set back, the token is in the future, and the
+-- counter must last until the clock has caught up with it.
+local function write_counter(fencing_str, from_us)
+  local expires_at_s = math.floor((from_us or fencing_str) / 1000000) + 86400
+  redis.call('SET', counter_key, fencing_str, 'EXAT', string.format('%.0f', expires_at_s))
 end
 
 local function invalid_counter_error()

@@ -11,7 +11,7 @@ local marker_key = KEYS[1]
 -- include grace_marker
 
 local marker = redis.call('GET', marker_key)
-local marker_id, epoch, grace_ms = parse_marker(marker)
+local marker_id, epoch, grace_ms, started_us = parse_marker(marker)
 if not marker_id then
   return {0, 0}
 end
@@ -20,5 +20,6 @@ end
 if marker_id ~= (read_replication_id() or marker_id) then
   return {grace_ms, grace_ms + (epoch == '' and 0 or SENTINEL_WINDOW_MS)}
 end
-local _, grace_left_ms = compute_delays(marker, epoch, grace_ms)
+local now_us = read_clock()
+local _, grace_left_ms = compute_delays(epoch, grace_ms, now_us, started_us)
 return {grace_ms, math.max(grace_left_ms, 0)}

@@ -26,18 +26,18 @@ local function read_replication_id()
   return last and string.sub(info, last + 1, last + 40)
 end
 
--- Split the value of the marker key into the replication ID, the Sentinel epoch and the grace
--- period in ms. Return nil if the value is missing or malformed.
+-- Split the value of the marker key into the replication ID, the Sentinel epoch, the grace period
+-- in ms and the start in microseconds. Return nil if the value is missing or malformed.
 local function parse_marker(marker)
-  local replication_id, epoch, grace_ms = string.match(marker or '', '^(%x+):(%d*):(%d+):%d+$')
-  return replication_id, epoch, tonumber(grace_ms)
+  local replication_id, epoch, grace_ms, started_us =
+    string.match(marker or '', '^(%x+):(%d*):(%d+):(%d+)$')
+  return replication_id, epoch, tonumber(grace_ms), tonumber(started_us)
 end
 
 -- Return two delays in ms: the time until leases may be extended, and the time until locks may be
 -- acquired. A delay of zero or less means that the operation is already allowed.
-local function compute_delays(marker, epoch, grace_ms)
-  local _, now_ms = read_clock()
-  local age_ms = now_ms - math.floor(string.match(marker, '%d+$') / 1000)
+local function compute_delays(epoch, grace_ms, now_us, started_us)
+  local age_ms = math.max(math.floor(now_us / 1000) - math.floor(started_us / 1000), 0)
   local window_left_ms = epoch == '' and 0 or SENTINEL_WINDOW_MS - age_ms
   return window_left_ms, (epoch == '' and 0 or SENTINEL_WINDOW_MS) + grace_ms - age_ms
 end

@@ -19,23 +19,26 @@ if not replication_id then
 end
 
 local marker = redis.call('GET', marker_key)
-local marker_id, epoch, grace_ms = parse_marker(marker)
+local marker_id, epoch, grace_ms, started_us = parse_marker(marker)
+local now_us = read_clock()
 -- Sentinel can fail over to a replica and back again so quickly that the original primary is never
 -- told to become a replica. Its replication ID then stays the same and does not reveal the
 -- failover. To detect this case, also check Sentinel's configuration epoch, which changes with
 -- every failover.
 if marker_id ~= replication_id or (client_epoch ~= '' and client_epoch ~= epoch) then
-  local now_us = read_clock()
-  epoch, grace_ms = client_epoch, client_grace_ms
+  epoch, grace_ms, started_us = client_epoch, client_grace_ms, now_us
   marker = string.format('%s:%s:%.0f:%.0f', replication_id, epoch, grace_ms, now_us)
   redis.call('SET', marker_key, marker)
-elseif client_grace_ms > grace_ms then
-  -- This client has a longer `failover_grace` than the one stored on the server. Store the longer
+elseif client_grace_ms > grace_ms or started_us > now_us then
+  -- If this client has a longer `failover_grace` than the one stored on the server, store the longer
   -- value, because the grace period must outlast every client's leases.
-  grace_ms = client_grace_ms
+  --
+  -- If the term starts in the future, the clock was set back, and the time that has really passed
+  -- is unknown. Start the grace period again instead of waiting for the clock to catch up.
+  grace_ms = math.max(grace_ms, client_grace_ms)
   marker = string.format(
-    '%s:%s:%.0f:%s', replication_id, epoch, grace_ms, string.match(marker, '%d+$'))
+    '%s:%s:%.0f:%.0f', replication_id, epoch, grace_ms, math.min(started_us, now_us))
   redis.call('SET', marker_key, marker)
 end
 
-local window_left_ms, grace_left_ms = compute_delays(marker, epoch, grace_ms)
+local window_left_ms, grace_left_ms = compute_delays(epoch, grace_ms, now_us, started_us)

@@ -1,4 +1,5 @@
--- This file is not a standalone script. The including script must define `counter_key`.
+-- This file is not a standalone script. The including script must define `counter_key`, and
+-- include clock.lua.
 
 -- include fencing_counter
 
@@ -8,6 +9,8 @@
 local function raise_counter(fencing_str)
   local last_fencing_token = read_counter()
   if last_fencing_token and last_fencing_token < tonumber(fencing_str) then
-    write_counter(fencing_str)
+    -- The token may be old by this server's clock, so keep it for at least a day from now.
+    local now_us = read_clock()
+    write_counter(fencing_str, math.max(tonumber(fencing_str), now_us))
   end
 end
