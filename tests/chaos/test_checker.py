@@ -1,0 +1,315 @@
+"""Controls for the checker: each check must fail on a hand-written history that violates it."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import Lease, LockClient
+from tests.chaos.checker import check_history
+from tests.chaos.faults import CLIENT_FAULTS
+from tests.chaos.fenced_counter import CounterState, FencedCounter, StaleTokenError
+from tests.chaos.history import ALL, NOBODY, FaultScope, InjectedFault, Permits, RunHistory
+from tests.chaos.journal import HoldInterval, WaitInterval, WorkerLog, to_ns
+from tests.chaos.plans import PLANS
+from tests.chaos.runner import count_effects
+from tests.chaos.workload import ALL_LOCKS, STYLES, select_tasks
+from tests.conftest import MakeClient
+
+pytestmark = pytest.mark.deep
+
+PLAIN = 0
+STUBBORN, CLIENT = ([style.body for style in STYLES].index(body) for body in ("stubborn", "client"))
+READ, WRITE, PERMIT = (
+    [style.mode for style in STYLES].index(mode) for mode in ("read", "write", "permit")
+)
+FINISH_S = 10.0
+RECOVERY_S = 10.0
+
+
+def make_hold(
+    worker: int, enter: float, stop: float, task: int = PLAIN, **fields: Any
+) -> HoldInterval:
+    """Return a hold that was requested 0.1 s before `enter`. All times are in seconds.
+
+    As on Redis, the default fencing token is the time of the grant in microseconds.
+    """
+    fields = {"requested": enter - 0.1, "enter": enter, "stopped": stop, **fields}
+    token = fields.pop("token", round(enter * 1e6))
+    reasons = {
+        "end_reason": fields.pop("end_reason", "done"),
+        "exit_reason": fields.pop("exit_reason", ""),
+    }
+    times: dict[str, Any] = {f"{name}_ns": to_ns(seconds) for name, seconds in fields.items()}
+    return HoldInterval(worker, task, fencing_token=token, **reasons, **times)
+
+
+def make_fault(permits: Permits, begin: float, end: float | None = None) -> InjectedFault:
+    return InjectedFault("a fault", permits, to_ns(begin), to_ns(end or begin))
+
+
+def make_run(*holds: HoldInterval, faults: Sequence[InjectedFault] = ()) -> RunHistory:
+    """Return a history of two workers, whose tasks all acquire in turn after the last fault."""
+    logs = [WorkerLog(number, stages={"closed"}) for number in range(2)]
+    last_holds = [
+        make_hold(log.worker, start := FINISH_S + 0.01 + task / 10 + log.worker / 20, start, task)
+        for log in logs
+        for task in select_tasks(ALL_LOCKS)
+    ]
+    for hold in (*holds, *last_holds):
+        logs[hold.worker].holds.append(hold)
+    return RunHistory(
+        ALL_LOCKS, RECOVERY_S, 1.0, 0, finish_ns=to_ns(FINISH_S), injected=[*faults], logs=logs
+    )
+
+
+def get_violations(run: RunHistory) -> list[str]:
+    return check_history(run).violations
+
+
+TOO_MANY, DECREASE = "too many holders", "fencing token did not increase"
+REVOKED, KEPT_WORKING = "lease revoked before its deadline", "former holder kept working"
+
+OVERLAP = (make_hold(0, 0.2, 0.4), make_hold(1, 0.3, 0.35))
+# The older lease was granted at 0.1 s and reached its holder 0.1 s later.
+LATE_OVERLAP = (
+    make_hold(0, 0.2, 0.4, token=100_000, requested=0),
+    make_hold(1, 0.3, 0.35, token=260_000, requested=0),
+)
+TWO_PERMITS = (make_hold(0, 0.2, 0.5, PERMIT), make_hold(1, 0.3, 0.5, PERMIT))
+STOLEN = {
+    "seen on extend": make_hold(0, 0.2, 0.3, end_reason="lost:STOLEN"),
+    "seen on release": make_hold(0, 0.2, 0.3, exit_reason="lost:STOLEN", exit=0.3),
+}
+DELETED_PERMIT = make_hold(0, 0.2, 0.3, PERMIT, exit_reason="lost:DELETED", exit=0.3)
+DATA_LOSS = [make_fault("overlaps", 0.25, 0.26)]
+GRACE_FAILOVER = [make_fault("lost shared leases", 0.25, 0.26)]
+
+# The holds, the faults, and how the only violation starts, or "" if there must be none.
+HISTORIES: dict[str, tuple[Sequence[HoldInterval], Sequence[InjectedFault], str]] = {
+    "no overlap": ((make_hold(0, 0.2, 0.3), make_hold(1, 0.3, 0.4)), (), ""),
+    "overlap": (OVERLAP, (), TOO_MANY),
+    "overlap of different locks": ((OVERLAP[0], make_hold(1, 0.3, 0.35, WRITE)), (), ""),
+    "overlap across a harmless fault": (OVERLAP, [make_fault("nothing", 0.25)], TOO_MANY),
+    "overlap across a failover with a grace period": (OVERLAP, GRACE_FAILOVER, TOO_MANY),
+    "overlap across data loss": (OVERLAP, DATA_LOSS, ""),
+    "overlap after data loss": (OVERLAP, [make_fault("overlaps", 0.05, 0.1)], TOO_MANY),
+    "overlap before data loss": (OVERLAP, [make_fault("overlaps", 0.34)], TOO_MANY),
+    "data loss while the reply is in flight": (LATE_OVERLAP, [make_fault("overlaps", 0.15)], ""),
+    "data loss before both grants": (LATE_OVERLAP, [make_fault("overlaps", 0.05)], TOO_MANY),
+    "data loss after both grants": (LATE_OVERLAP, [make_fault("overlaps", 0.29)], TOO_MANY),
+    # Two of the grants came after the data loss, so their overlap is a violation.
+    "overlap of three": (
+        (*OVERLAP, make_hold(1, 0.31, 0.33)),
+        DATA_LOSS,
+        f"{TOO_MANY}: worker 1 task 0 token 300000",
+    ),
+    "two readers": ((make_hold(0, 0.2, 0.4, READ), make_hold(1, 0.3, 0.4, READ)), (), ""),
+    "writer joins reader": (
+        (make_hold(0, 0.2, 0.4, READ), make_hold(1, 0.3, 0.4, WRITE)),
+        (),
+        TOO_MANY,
+    ),
+    "reader joins writer": (
+        (make_hold(0, 0.2, 0.4, WRITE), make_hold(1, 0.3, 0.4, READ)),
+        (),
+        TOO_MANY,
+    ),
+    "all permits in use": (TWO_PERMITS, (), ""),
+    "one permit too many": ((*TWO_PERMITS, make_hold(0, 0.4, 0.5, PERMIT)), (), TOO_MANY),
+    "one permit too many after data loss": (
+        (*TWO_PERMITS, make_hold(0, 0.4, 0.5, PERMIT)),
+        DATA_LOSS,
+        "",
+    ),
+    **{
+        f"token {token} after 2, {STYLES[first].mode} then {STYLES[second].mode}": (
+            (make_hold(0, 0.2, 0.3, first, token=2), make_hold(1, 0.4, 0.5, second, token=token)),
+            (),
+            DECREASE,
+        )
+        for token in (1, 2)
+        for first, second in ((PLAIN, PLAIN), (READ, WRITE), (WRITE, READ), (PERMIT, PERMIT))
+    },
+    "reader requested before a writer has a lower token": (
+        (make_hold(0, 0.2, 0.3, WRITE), make_hold(1, 0.4, 0.5, READ, token=1, requested=0)),
+        (),
+        DECREASE,
+    ),
+    "concurrent readers enter out of order": (
+        (make_hold(0, 0.2, 0.3, READ), make_hold(1, 0.25, 0.5, READ, token=1)),
+        (),
+        "",
+    ),
+    **{f"stolen, {when}": ([hold], (), REVOKED) for when, hold in STOLEN.items()},
+    **{f"stolen after data loss, {when}": ([hold], DATA_LOSS, "") for when, hold in STOLEN.items()},
+    "stolen despite a grace period": ([STOLEN["seen on extend"]], GRACE_FAILOVER, REVOKED),
+    "permit deleted": ([DELETED_PERMIT], (), REVOKED),
+    "permit deleted despite a grace period": ([DELETED_PERMIT], GRACE_FAILOVER, ""),
+    "stops at the deadline": ([make_hold(0, 0.2, 1.1, deadline=1.0)], (), ""),
+    "stops late": ([make_hold(0, 0.2, 2.0, deadline=1.0)], (), f"{KEPT_WORKING} for 1.00 s"),
+    "stops late after an early loss": (
+        [make_hold(0, 0.2, 2.0, noticed=1.0, deadline=3.0)],
+        (),
+        KEPT_WORKING,
+    ),
+    **{
+        f"{STYLES[task].body} body stops after {seconds} s": (
+            [make_hold(0, 0.2, 1.0 + seconds, task, deadline=1.0)],
+            (),
+            expected,
+        )
+        for task in (STUBBORN, CLIENT)
+        for seconds, expected in ((5.1, ""), (6.0, KEPT_WORKING))
+    },
+}
+
+
+@pytest.mark.parametrize("history", HISTORIES)
+def test_checker_reports_only_forbidden_histories(history: str) -> None:
+    holds, faults, expected = HISTORIES[history]
+    violations = get_violations(make_run(*holds, faults=faults))
+    assert [violation[: len(expected)] for violation in violations] == [expected] * bool(expected)
+
+
+def test_checker_counts_each_kind_of_permitted_overlap() -> None:
+    former_holder = make_hold(0, 1.0, 4.0, STUBBORN, deadline=2.0, exit_reason="lost:UNREACHABLE")
+    successors = make_hold(1, 2.5, 2.6, CLIENT), make_hold(1, 2.7, 2.8, CLIENT)
+    result = check_history(make_run(*OVERLAP, former_holder, *successors, faults=DATA_LOSS))
+    assert result.violations == []
+    assert (result.data_loss_overlaps, result.former_holder_overlaps) == (1, 1)
+    assert (result.lost_leases, result.longest_stop_s) == (1, 2.0)
+
+
+def test_only_a_pause_of_the_same_worker_excuses_a_late_stop() -> None:
+    run = make_run(make_hold(1, 0.2, 1.3, deadline=0.3))
+    run.logs[0].lags.append((to_ns(0.25), to_ns(1.25)))
+    [violation] = get_violations(run)
+    assert violation.startswith(KEPT_WORKING)
+    run.logs[1].lags = run.logs[0].lags
+    assert get_violations(run) == []
+
+
+def test_unused_lock_is_reported_unless_a_fault_or_a_stall_explains_it() -> None:
+    run = make_run(make_hold(0, 0.2, 0.3), make_hold(1, 5.0, 9.9))
+    run.locks, run.recovery_s = ("plain",), 2.5
+    [violation] = get_violations(run)
+    assert violation.startswith("no progress: 'plain' was unused for 4.70 s")
+    run.injected = [make_fault("nothing", 0.3, 0.5)]
+    [violation] = get_violations(run)
+    assert violation.startswith("no progress: 'plain' was unused for 4.50 s")
+    run.injected = [make_fault("nothing", 0.3, 2.5)]
+    assert get_violations(run) == []
+    run.injected, run.logs[0].lags = [], [(to_ns(1.0), to_ns(2.0))]
+    assert get_violations(run) == []
+
+
+def test_lock_that_never_recovers_is_reported() -> None:
+    run = make_run(make_hold(0, 0.2, 0.3), faults=[make_fault("nothing", 0.3, 1.0)])
+    run.locks, run.recovery_s = ("plain",), 2.5
+    [violation] = get_violations(run)
+    assert violation.startswith("no progress: 'plain' was unused for 9.00 s")
+
+
+def test_task_that_does_not_get_its_turn_is_reported() -> None:
+    run = make_run()
+    log = run.logs[1]
+    log.holds = [hold for hold in log.holds if hold.task != PLAIN]
+    assert get_violations(run) == [
+        "starved: worker 1 task 0 never acquired its lock after the last fault"
+    ]
+    log.holds.append(make_hold(1, FINISH_S + 20, FINISH_S + 20))
+    assert get_violations(run) == ["starved: worker 1 task 0 waited 20.0 s after the last fault"]
+
+
+def test_unfinished_work_and_leftovers_are_reported() -> None:
+    run = make_run()
+    for line in ("want 0 1", "enter 0 2 7 9", "error an exception"):
+        run.logs[0].add_line(line)
+    run.logs[1].stages.clear()
+    run.leftovers, run.counters = ["a key"], {"plain": CounterState(commits=1)}
+    lost_update, unfinished, *others = get_violations(run)
+    assert lost_update == "lost updates: 1 on the fenced counter of 'plain'"
+    assert unfinished.startswith("critical section never ended: worker 0 task 0 token 7")
+    assert others == [
+        "error in worker 0: an exception",
+        "did not exit: worker 1",
+        "left behind: a key",
+    ]
+
+
+def test_journal_records_both_the_deadline_and_the_real_stop() -> None:
+    log = WorkerLog(0)
+    lines = (
+        "want 3 1",
+        "enter 3 2 7 10",
+        "extended 3 20",
+        "noticed 3 21",
+        "leave 3 50 20 cancelled",
+    )
+    for line in (*lines, "exit 3 51 lost:UNREACHABLE", "want 3 60", "enter 3 61 8 70"):
+        log.add_line(line)
+    log.record_kill(65)
+    assert log.holds == [
+        HoldInterval(0, 3, 1, 2, 7, 20, 21, 50, "cancelled", "lost:UNREACHABLE", 51),
+        HoldInterval(0, 3, 60, 61, 8, deadline_ns=70, stopped_ns=65, end_reason="killed"),
+    ]
+    assert [hold.leave_ns for hold in log.holds] == [20, 65]
+
+
+@pytest.mark.parametrize(
+    ("exit_reason", "scope", "is_exercised"),
+    [
+        ("lost:LOOP_STALLED", ALL, True),
+        ("", ALL, False),
+        ("lost:EXPIRED", ALL, False),
+        ("lost:LOOP_STALLED", FaultScope(worker=1), False),
+        ("lost:LOOP_STALLED", NOBODY, False),
+    ],
+)
+def test_fault_counts_as_exercised_only_if_it_affects_its_target(
+    exit_reason: str, scope: FaultScope, is_exercised: bool
+) -> None:
+    fault_type = next(each for each in CLIENT_FAULTS if each.needs == "loss")
+    fault = InjectedFault(fault_type.name, "nothing", to_ns(0.25), to_ns(0.26), scope)
+    run = make_run(make_hold(0, 0.2, 0.3, exit_reason=exit_reason), faults=[fault])
+    run.logs[1].waits.append(WaitInterval(1, PLAIN, 0, to_ns(1.0)))
+    assert count_effects(fault_type, run).is_exercised is is_exercised
+
+
+def test_only_deployments_that_lose_locks_permit_overlaps() -> None:
+    permissive = {
+        plan.name
+        for plan in PLANS.values()
+        if any(fault_type.permits == "overlaps" for fault_type in plan.fault_types)
+    }
+    assert permissive == {"volatile", "sentinel"}
+
+
+async def test_claim_first_prevents_lost_update_that_write_only_check_allows(
+    make_client: MakeClient, redis: Redis, tmp_path: Path
+) -> None:
+    """After data loss, two holders both read before either writes, in token order."""
+    resource = FencedCounter(tmp_path / "resource")
+
+    async def read_in_section(locks: LockClient) -> tuple[Lease, int, int]:
+        lease = await locks.lock("name").acquire()
+        resource.claim(lease.fencing_token)
+        return lease, *resource.read(lease.fencing_token)
+
+    async with make_client() as first, make_client() as second:
+        old = await read_in_section(first)
+        await redis.flushall()
+        new = await read_in_section(second)
+        for lease, value, loose in (old, new):
+            lease.check()  # Both holders still consider their leases valid.
+            with contextlib.suppress(StaleTokenError):
+                resource.write(lease.fencing_token, value + 1, loose + 1)
+    assert (resource.state.loose_commits, resource.state.loose_lost_updates) == (2, 1)
+    assert (resource.state.commits, resource.state.lost_updates) == (1, 0)
+    assert resource.state.outcomes["write refused"] == 1
