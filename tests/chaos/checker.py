@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from operator import attrgetter
 
 from tests.chaos.history import Permits, RunHistory
-from tests.chaos.journal import NEVER_NS, HoldInterval
-from tests.chaos.workload import PERMITS, STYLES, select_tasks
+from tests.chaos.journal import NEVER_NS, HoldInterval, measure_running_s
+from tests.chaos.workload import PERMITS, select_tasks
 from tests.support.internals import NS_PER_S
 
 REPEAT_CANCEL_AFTER_S = 5.0
@@ -211,8 +211,7 @@ def measure_stop_s(hold: HoldInterval, history: RunHistory) -> float:
     # A killed worker could not record its last pause.
     if hold.stopped_ns <= lost_ns or hold.end_reason == "killed":
         return 0.0
-    lag_ns = history.logs[hold.worker].lag_ns(lost_ns, hold.stopped_ns)
-    return (hold.stopped_ns - lost_ns - lag_ns) / NS_PER_S
+    return measure_running_s([history.logs[hold.worker]], lost_ns, hold.stopped_ns)
 
 
 # Progress
@@ -236,14 +235,14 @@ def find_idle_gaps(history: RunHistory) -> Iterator[tuple[str, int, float]]:
         for begin_ns, end_ns in sorted([*spans, (history.finish_ns, NEVER_NS)]):
             # Ordinary hand-offs are left out, because measuring their lag would be slow.
             if begin_ns - since_ns > NS_PER_S // 2:
-                yield lock, since_ns, _measure_without_lag_s(history, since_ns, begin_ns)
+                yield lock, since_ns, measure_running_s(history.logs, since_ns, begin_ns)
             since_ns = max(since_ns, end_ns)
 
 
 def check_starvation(history: RunHistory) -> Iterator[str]:
     """Report each task that did not get its lock in time after the last fault.
 
-    By then, only the critical sections that are already running can be slow.
+    By then, no task has a timeout, and only a critical section that is already running can be slow.
     """
     limit_s = history.recovery_s + history.max_section_s + REPEAT_CANCEL_AFTER_S + PROGRESS_SLACK_S
     live_logs = [log for log in history.logs if not log.was_killed]
@@ -253,15 +252,8 @@ def check_starvation(history: RunHistory) -> Iterator[str]:
         enter_ns = next((instant for instant in entries_ns if instant > history.finish_ns), None)
         if enter_ns is None:
             yield f"{label} never acquired its lock after the last fault"
-        elif STYLES[task].waits_indefinitely:
-            waited_s = _measure_without_lag_s(history, history.finish_ns, enter_ns)
-            if waited_s > limit_s:
-                yield f"{label} waited {waited_s:.1f} s after the last fault"
-
-
-def _measure_without_lag_s(history: RunHistory, since_ns: int, until_ns: int) -> float:
-    lag_ns = max(log.lag_ns(since_ns, until_ns) for log in history.logs)
-    return (until_ns - since_ns - lag_ns) / NS_PER_S
+        elif (waited_s := measure_running_s(history.logs, history.finish_ns, enter_ns)) > limit_s:
+            yield f"{label} waited {waited_s:.1f} s after the last fault"
 
 
 # Cleanup

@@ -15,7 +15,6 @@ from redis.asyncio.sentinel import Sentinel
 from aiodlock import LockClient
 
 HOST = "127.0.0.1"
-REQUEST_TIMEOUT_S = 0.6
 
 
 @dataclass(frozen=True)
@@ -35,7 +34,7 @@ class ClientConfig:
     routes: list[tuple[int, int]] = field(default_factory=list)
 
     async def open(self, stack: AsyncExitStack, label: str) -> LockClient:
-        options = {"label": label, "request_timeout": REQUEST_TIMEOUT_S, **self.options}
+        options = {"label": label, **self.options}
         addresses = [self._route((HOST, port)) for port in self.ports]
         hosts = [f"{host}:{port}" for host, port in addresses]
         if self.target == "redlock":

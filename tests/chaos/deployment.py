@@ -29,6 +29,7 @@ class Deployment(AsyncExitStack, ABC):
         locks: The locks of the workload that the backend supports.
         ttls_s: The TTLs that the workers use.
         expiry_s: The longest time that the servers keep the lease of a client that is gone.
+        request_timeout_s: The clients' `request_timeout`.
         restart_delay_s: How long a killed server must stay down.
         is_resp: Whether the proxies parse the traffic, which faults on single requests need.
     """
@@ -36,6 +37,7 @@ class Deployment(AsyncExitStack, ABC):
     locks: ClassVar[tuple[str, ...]] = ALL_LOCKS
     ttls_s: ClassVar[tuple[float, ...]] = (0.5, 1.0, 1.5)
     expiry_s: ClassVar[float] = 1.5
+    request_timeout_s: ClassVar[float] = 0.6
     restart_delay_s: ClassVar[float] = 0.0
     is_resp: ClassVar[bool] = False
 
@@ -75,7 +77,9 @@ class Deployment(AsyncExitStack, ABC):
 
     async def start(self) -> list[ClientConfig]:
         """Start everything, and return the configuration of a direct and of a proxied client."""
-        direct = await self.start_servers()
+        config = await self.start_servers()
+        options = {"request_timeout": self.request_timeout_s, **config.options}
+        direct = dataclasses.replace(config, options=options)
         self.proxies = {
             server: await self.enter_async_context(ChaosProxy(server.port, is_resp=self.is_resp))
             for server in self.servers

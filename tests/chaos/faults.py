@@ -14,7 +14,7 @@ from tests.chaos.deployment import Deployment
 from tests.chaos.history import ALL, NOBODY, PROXIED, FaultScope, InjectedFault, Permits
 from tests.chaos.journal import HoldInterval, now_ns
 from tests.chaos.worker import CANCEL_STORM_S
-from tests.chaos.worker_pool import ChaosWorker, WorkerPool, poll
+from tests.chaos.worker_pool import ChaosWorker, WorkerPool
 from tests.chaos.workload import is_proxied
 from tests.support.internals import NS_PER_S
 
@@ -64,7 +64,8 @@ class ChaosEnvironment(Generic[D]):
             found.extend(hold for hold in holds if hold.enter_ns < now_ns() - SLOW_HOLD_NS)
             return found
 
-        return self.rng.choice(found) if await poll(find, FIND_HOLDER_TIMEOUT_S) else None
+        await self.pool.wait_until(find, FIND_HOLDER_TIMEOUT_S)
+        return self.rng.choice(found) if found else None
 
     async def choose_worker(self) -> ChaosWorker:
         """Return a worker that holds a lock, or any worker if none does."""

@@ -6,9 +6,11 @@ or stopped. Timestamps are nanoseconds on the library's clock, which all process
 
 from __future__ import annotations
 
+import bisect
 import os
 from collections import Counter
 from dataclasses import dataclass, field, replace
+from operator import itemgetter
 from pathlib import Path
 
 from tests.chaos.workload import STYLES, TaskStyle
@@ -127,10 +129,9 @@ class WorkerLog:
 
     def lag_ns(self, start_ns: int, end_ns: int) -> int:
         """Return how long the event loop did not run between `start_ns` and `end_ns`."""
-        return sum(
-            max(0, min(lag_end_ns, end_ns) - max(lag_start_ns, start_ns))
-            for lag_start_ns, lag_end_ns in self.lags
-        )
+        first = bisect.bisect(self.lags, start_ns, key=itemgetter(1))
+        last = bisect.bisect(self.lags, end_ns, key=itemgetter(0))
+        return sum(min(to, end_ns) - max(since, start_ns) for since, to in self.lags[first:last])
 
     def add_line(self, line: str) -> None:
         match line.split(" "):
@@ -189,3 +190,8 @@ class WorkerLog:
         requested_ns = self.waiting.pop(task)
         self.waits.append(WaitInterval(self.worker, task, requested_ns, instant_ns))
         return requested_ns
+
+
+def measure_running_s(logs: list[WorkerLog], since_ns: int, until_ns: int) -> float:
+    """Return the length of a period, without the lag of the worker that lagged the most."""
+    return (until_ns - since_ns - max(log.lag_ns(since_ns, until_ns) for log in logs)) / NS_PER_S

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,7 @@ from tests.chaos.fenced_counter import read_counter
 from tests.chaos.history import RunHistory
 from tests.chaos.journal import counter_path, now_ns
 from tests.chaos.plans import PLANS
-from tests.chaos.worker_pool import WorkerPool, poll
+from tests.chaos.worker_pool import WorkerPool
 from tests.chaos.workload import MAX_SECTION_TTLS, select_tasks
 from tests.mutation.mutant import SourceMutation
 from tests.support.internals import NS_PER_S
@@ -124,7 +124,7 @@ async def run_plan(request: RunRequest, folder: Path) -> PlanResult:
             run = _Run(request, env, version, folder)
             await run.inject_faults()
             await run.finish()
-            return run.evaluate()
+            return await run.evaluate()
 
 
 class _Run:
@@ -149,13 +149,13 @@ class _Run:
         rng = self._env.rng
         if not await self._wait_for_progress():
             return
-        for fault_type in self._schedule_faults():
+        async for fault_type in self._schedule_faults():
             fault = await inject_fault(fault_type, self._env)
             self._history.injected.append(fault)
             with (self._folder / "faults").open("a") as file:
                 print(fault, file=file)
             if rng.random() < RECOVERY_PROBABILITY and not await self._wait_for_progress():
-                return
+                return  # The checker will report which lock did not recover.
             await asyncio.sleep(rng.uniform(*FAULT_GAP_RANGE_S))
         await self._wait_for_progress()
 
@@ -175,15 +175,17 @@ class _Run:
             lock: read_counter(counter_path(self._folder, lock)) for lock in history.locks
         }
 
-    def evaluate(self) -> PlanResult:
+    async def evaluate(self) -> PlanResult:
         """Check the history so far. Until `finish` returns, it has unfinished work."""
         history = self._history
         history.logs = self._pool.logs
-        stats = [count_effects(each, history) for each in self._request.fault_types]
         seconds = (now_ns() - history.started_ns) / NS_PER_S
-        return PlanResult(self._request, self._version, seconds, stats, check_history(history))
+        # Use a thread, so that the proxies keep running.
+        stats = await asyncio.to_thread(count_effects, self._request.fault_types, history)
+        check = await asyncio.to_thread(check_history, history)
+        return PlanResult(self._request, self._version, seconds, stats, check)
 
-    def _schedule_faults(self) -> Iterator[FaultType]:
+    async def _schedule_faults(self) -> AsyncIterator[FaultType]:
         """Yield all fault types in random rounds, and then more until the goals are reached."""
         fault_types = self._request.fault_types
         rng = random.Random(self._request.seed)  # Its sequence does not depend on any timing.
@@ -191,7 +193,7 @@ class _Run:
         pending: list[FaultType] = []
         for number in range(2 * count + MAX_EXTRA_FAULTS):
             if number >= count:
-                result = self.evaluate()
+                result = await self.evaluate()
                 if not result.missed_goals:
                     return
                 missing = {stats.name for stats in result.fault_stats if not stats.is_exercised}
@@ -213,19 +215,20 @@ class _Run:
                         unused.discard(hold.style.lock)
             return not unused
 
-        return await poll(have_all_been_used, PROGRESS_TIMEOUT_S)
+        return await self._pool.wait_until(have_all_been_used, PROGRESS_TIMEOUT_S)
 
 
-def count_effects(fault_type: FaultType, history: RunHistory) -> FaultStats:
-    faults = [
-        fault
-        for fault in history.injected
-        if fault.name == fault_type.name and not fault.scope.missed
-    ]
+def count_effects(fault_types: list[FaultType], history: RunHistory) -> list[FaultStats]:
     holds, waits = history.holds, history.waits
-    hit_holder = sum(any(map(fault.affects, holds)) for fault in faults)
-    hit_waiter = sum(any(map(fault.affects, waits)) for fault in faults)
-    losses = sum(hold.was_lost and any(fault.affects(hold) for fault in faults) for hold in holds)
-    effects = {"client": hit_holder + hit_waiter, "holder": hit_holder, "loss": losses}
-    is_exercised = effects[fault_type.needs] > 0
-    return FaultStats(fault_type.name, len(faults), hit_holder, hit_waiter, losses, is_exercised)
+    lost = [hold for hold in holds if hold.was_lost]
+    stats = []
+    for fault_type in fault_types:
+        name = fault_type.name
+        faults = [each for each in history.injected if each.name == name and not each.scope.missed]
+        hit_holder = sum(any(map(fault.affects, holds)) for fault in faults)
+        hit_waiter = sum(any(map(fault.affects, waits)) for fault in faults)
+        losses = sum(any(fault.affects(hold) for fault in faults) for hold in lost)
+        effects = {"client": hit_holder + hit_waiter, "holder": hit_holder, "loss": losses}
+        is_exercised = effects[fault_type.needs] > 0
+        stats.append(FaultStats(name, len(faults), hit_holder, hit_waiter, losses, is_exercised))
+    return stats

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.deep
 
 SEED = 11
 JOBS = 3
-RUN_TIMEOUT_S = 390.0
+RUN_TIMEOUT_S = 900.0
 
 
 def has_overlap_after_data_loss(check: CheckResult) -> bool:

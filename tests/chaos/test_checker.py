@@ -279,7 +279,8 @@ def test_fault_counts_as_exercised_only_if_it_affects_its_target(
     fault = InjectedFault(fault_type.name, "nothing", to_ns(0.25), to_ns(0.26), scope)
     run = make_run(make_hold(0, 0.2, 0.3, exit_reason=exit_reason), faults=[fault])
     run.logs[1].waits.append(WaitInterval(1, PLAIN, 0, to_ns(1.0)))
-    assert count_effects(fault_type, run).is_exercised is is_exercised
+    [stats] = count_effects([fault_type], run)
+    assert stats.is_exercised is is_exercised
 
 
 def test_only_deployments_that_lose_locks_permit_overlaps() -> None:

@@ -3,7 +3,7 @@
 Run as `python -m tests.chaos.worker <config as JSON>`. The worker reads commands from stdin:
 
 - `cancel`: For `CANCEL_STORM_S`, cancel every attempt at a random point.
-- `finish`: Each task acquires its lock once more, and then ends.
+- `finish`: Each task acquires its lock once more, without a timeout, and then ends.
 - `close`: Close the clients.
 
 Closing stdin makes the worker exit immediately.
@@ -20,6 +20,7 @@ import sys
 import threading
 from collections import Counter
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -148,7 +149,7 @@ class ChaosWorkload:
         lock = create_lock(client, STYLES[task], self.config.ttl_s)
         while True:
             is_last = self._is_finishing
-            attempt = LockAttempt(self, task)
+            attempt = LockAttempt(self, task, has_timeouts=not is_last)
             await self._run_attempt(attempt, lock)
             if is_last and attempt.has_entered:
                 return
@@ -208,9 +209,13 @@ class ChaosWorkload:
 class LockAttempt:
     """One acquisition and its critical section, with each step written to the journal."""
 
-    def __init__(self, workload: ChaosWorkload, task: int) -> None:
+    def __init__(self, workload: ChaosWorkload, task: int, *, has_timeouts: bool) -> None:
         self.task = task
         self.style = STYLES[task]
+        if not has_timeouts:
+            self.style = replace(
+                self.style, cancel_after_s=None, wait_timeout=None, uses_try_acquire=False
+            )
         self.has_entered = False
         self._workload = workload
         self._deadline_ns = 0

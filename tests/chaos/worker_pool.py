@@ -8,28 +8,25 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Self
 
 from tests.chaos.config import WorkerConfig
-from tests.chaos.journal import HoldInterval, WorkerLog, journal_path, now_ns
+from tests.chaos.journal import (
+    HoldInterval,
+    WorkerLog,
+    journal_path,
+    measure_running_s,
+    now_ns,
+    to_ns,
+)
 from tests.support.internals import _make_parent_death_hook
 
 WORKERS = 3
 STAGE_TIMEOUT_S = 60.0
-POLL_INTERVAL_S = 0.05
-
-
-async def poll(condition: Callable[[], object], timeout_s: float) -> bool:
-    """Wait up to `timeout_s` for `condition` to become true, and return whether it did."""
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        if time.monotonic() > deadline:
-            return False
-        await asyncio.sleep(POLL_INTERVAL_S)
-    return True
+MAX_SLOWDOWN = 5
+POLL_INTERVAL_S = 0.1
 
 
 class ChaosWorker:
@@ -130,12 +127,26 @@ class WorkerPool:
         number = len(self.workers)
         self.workers.append(ChaosWorker(dataclasses.replace(self._config, number=number)))
 
+    async def wait_until(self, condition: Callable[[], object], timeout_s: float) -> bool:
+        """Wait for `condition` to become true, and return whether it did.
+
+        Time in which a worker's event loop did not run does not count, up to a limit.
+        """
+        since_ns = now_ns()
+        while not condition():
+            logs = [worker.read_log() for worker in self.live_workers]
+            is_overdue = now_ns() - since_ns > to_ns(MAX_SLOWDOWN * timeout_s)
+            if is_overdue or measure_running_s(logs, since_ns, now_ns()) > timeout_s:
+                return False
+            await asyncio.sleep(POLL_INTERVAL_S)
+        return True
+
     async def wait_ready(self) -> None:
         assert await self.wait_for_stage("ready"), "timed out waiting for the workers to start"
 
     async def wait_for_stage(self, stage: str) -> bool:
         """Wait until all live workers have reached `stage`, and return whether they did."""
-        return await poll(
+        return await self.wait_until(
             lambda: all(stage in worker.read_log().stages for worker in self.live_workers),
             STAGE_TIMEOUT_S,
         )

@@ -25,6 +25,7 @@ class TaskStyle:
         slow_every: One in this many critical sections lasts for about a TTL or longer.
         polls: Whether to poll with a backoff instead of waiting in the queue.
         cancel_after_s: Upper bound of the random `asyncio.timeout` around each attempt.
+        wait_timeout: The wait timeout of each acquisition.
         checks_lease: Whether to call `check()` before writing.
     """
 
@@ -43,10 +44,6 @@ class TaskStyle:
     @property
     def is_shared(self) -> bool:
         return self.mode in ("read", "permit")
-
-    @property
-    def waits_indefinitely(self) -> bool:
-        return self.cancel_after_s is None and self.wait_timeout is None
 
 
 # A worker runs one task for each style whose lock the backend supports. The index of the style is

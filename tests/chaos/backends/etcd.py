@@ -18,6 +18,7 @@ EXPIRY_CHECK_INTERVAL_S = 0.5
 
 class EtcdCluster(Deployment):
     locks = EXCLUSIVE_LOCKS
+    request_timeout_s = 2.0  # The default. The client gives each server half of it.
     ttls_s = (1.0, 2.0, 4.0)  # The longest leases can outlast an election.
     expiry_s = max(ttls_s) + EXPIRY_CHECK_INTERVAL_S
 

@@ -193,7 +193,7 @@ async def inject_proxy_fault(
 async def move_slot(env: ChaosEnvironment[Cluster]) -> FaultScope:
     """Migrate a lock's slot to another primary, pausing between the steps."""
     cluster, slot = env.deployment.cluster, lock_slot(env.rng.choice(env.deployment.locks))
-    source = await cluster.get_primary(slot)
+    [source] = [node for node in cluster.nodes if not await cluster.has_moved(slot, node)]
     target = env.rng.choice([node for node in cluster.nodes if node is not source])
     await cluster.begin_move(slot, source, target)
     await asyncio.sleep(env.rng.uniform(0, SHORT_FAULT_S))

@@ -18,6 +18,7 @@ SESSION_TIMEOUT_TTLS = 1.5
 
 class Ensemble(Deployment):
     locks = EXCLUSIVE_LOCKS
+    request_timeout_s = 2.0  # The default. The client gives each server half of it.
     ttls_s = (1.0, 2.0, 3.0)  # The longest leases can outlast an election.
     expiry_s = SESSION_TIMEOUT_TTLS * max(ttls_s) + TICK_S
 
