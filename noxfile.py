@@ -147,7 +147,17 @@ def deep(session: nox.Session) -> None:
 def mutation(session: nox.Session) -> None:
     """Check that the tests detect every mutation. Select cases with `-- -k TEXT`."""
     install(session, "deep")
-    session.run("pytest", "-m", "mutation", "tests/mutation/test_mutants.py", *session.posargs)
+    files = ("tests/mutation/test_mutants.py", "tests/chaos/test_bugs.py")
+    session.run("pytest", "-m", "mutation", *files, *session.posargs)
+
+
+@nox.session(python=PYTHONS[0], default=False)
+def coverage(session: nox.Session) -> None:
+    """Measure the branch coverage of the quick and deep tests, and fail below the floor."""
+    install(session, "deep", "coverage")
+    # Subprocesses are not measured, so the chaos tests would add nothing.
+    selection = ("-m", "not mutation", "--ignore=tests/chaos")
+    session.run("pytest", "--cov", *selection, "--timeout=400", *session.posargs)
 
 
 @nox.session(python=PYTHONS[0], default=False)
@@ -175,7 +185,7 @@ def simulate(session: nox.Session) -> None:
 @nox.session(python=PYTHONS[0], default=False)
 def chaos(session: nox.Session) -> None:
     """Inject faults into real processes and servers, and check the documented guarantees."""
-    install(session)
+    install(session, "deep")
     session.run("python", "-m", "tests.chaos", *session.posargs)
 
 

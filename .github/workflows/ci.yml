@@ -36,8 +36,24 @@ jobs:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-24.04
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        sessions:
+          - newest servers mutation
+          - coverage
+          - chaos
     steps:
       - uses: actions/checkout@v5
       - uses: astral-sh/setup-uv@v7
       - uses: mamba-org/setup-micromamba@v2
-      - run: source .ci/install-servers && uv run --group tools nox -s newest servers mutation
+      - name: Install a supported etcd, because long chaos runs can trigger the bugs of older ones
+        if: matrix.sessions == 'chaos'
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          mkdir "$RUNNER_TEMP/etcd"
+          gh release download v3.5.30 --repo etcd-io/etcd --pattern '*-linux-amd64.tar.gz' --output - |
+            tar --extract --gzip --strip-components=1 --directory "$RUNNER_TEMP/etcd"
+          echo "$RUNNER_TEMP/etcd" >>"$GITHUB_PATH"
+      - run: source .ci/install-servers && uv run --group tools nox -s ${{ matrix.sessions }}

@@ -454,12 +454,12 @@ async def test_multi_lock_stays_exclusive_while_processes_are_killed(
     server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Three processes list the locks in different orders. A holder is killed every second."""
-    config = WorkerConfig(server.url, "several names", tasks=4, ttl=0.5)
+    config = WorkerConfig(server.url, tasks=4, ttl=0.5)
     async with ContenderPool(config, workers=3, redis=redis) as pool:
         for _ in range(4):
             await asyncio.sleep(1)
             await pool.kill_holder()
-        kills, grants = len(pool.kills), len(pool.history)
+        kills, grants = pool.kills, len(pool.history)
         await wait_until(lambda: len(pool.history) > grants + 50, 20)
         assert pool.crashed == 0
     history = pool.history

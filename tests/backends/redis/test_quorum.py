@@ -9,7 +9,6 @@ import time
 import warnings
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -29,9 +28,9 @@ from aiodlock import (
 from aiodlock.testing import LockServer
 from tests.mutation.mutant import script_sha
 from tests.support import leaks
-from tests.support.internals import _acquire, find_fencing_token_violations, find_overlaps
+from tests.support.internals import _acquire
 from tests.support.polling import wait_until
-from tests.support.processes import contenders, forking
+from tests.support.processes import forking
 from tests.support.redis import traffic
 from tests.support.servers import quorum as quorum_servers
 from tests.support.servers import redis as redis_servers
@@ -203,37 +202,6 @@ async def test_minority_grants_are_released_between_attempts(
     await nodes.wait_for_values("another", None, "another", None, "another")
     waiting.cancel()
     await asyncio.wait([waiting])
-
-
-@pytest.mark.parametrize("tasks", [1, 10])
-async def test_processes_never_overlap(
-    servers: list[LockServer], nodes: QuorumNodes, tasks: int
-) -> None:
-    """Runs 2 or 20 contenders while one node is repeatedly killed and restarted."""
-    config = contenders.WorkerConfig(" ".join(nodes.urls), "aiodlock", tasks=tasks, ttl=10.0)
-    workers = [
-        await contenders.ContenderProcess.start(replace(config, number=number))
-        for number in range(2)
-    ]
-    try:
-        for worker in workers:
-            await worker.wait_ready()
-        for _ in range(2):
-            await asyncio.sleep(2.0)
-            servers[4].kill()
-            await asyncio.sleep(0.5)
-            servers[4].restart()
-        # Wait until every contender has held the lock.
-        await wait_until(
-            lambda: all(len({s.worker for s in w.intervals}) == tasks for w in workers), 30.0
-        )
-    finally:
-        await asyncio.gather(*(worker.kill(counts_as_killed=False) for worker in workers))
-    intervals = [interval for worker in workers for interval in worker.intervals]
-    print(f"\n{len(intervals)} acquisitions by {2 * tasks} contenders in two processes")
-    assert sum(worker.losses for worker in workers) == 0
-    assert find_overlaps(intervals) == []
-    assert find_fencing_token_violations(intervals) == []
 
 
 async def test_forked_child_locks_independently_of_its_parent(

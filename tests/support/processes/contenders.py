@@ -1,4 +1,4 @@
-"""Worker processes that compete for one lock, and a pool that kills and restarts them.
+"""Worker processes that compete for one multi-lock, and a pool that kills and restarts them.
 
 Each worker runs `python -m tests.support.processes.contenders <config>`, prints a line whenever
 one of its tasks enters or leaves the critical section, and dies with its parent.
@@ -14,169 +14,62 @@ import random
 import signal
 import sys
 import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager
 from dataclasses import asdict, dataclass
-from typing import Any, NamedTuple, Self
+from typing import Self
 
 from redis.asyncio import Redis
 
-from aiodlock import LeaseLostError, Lock, LockClient
-from tests.support.internals import Interval, find_overlaps
+from aiodlock import LeaseLostError, LockClient
+from tests.support.internals import Interval
 from tests.support.polling import HANG_TIMEOUT_S
 from tests.support.processes.base import WorkerProcess
 
 NAME = "crowd"
 KEY = "aiodlock:{crowd}"
-PERMITS = 3
+MAX_SECTION_S = 0.001
 
 
 @dataclass(frozen=True)
 class WorkerConfig:
-    """The configuration of one worker process.
-
-    Attributes:
-        lock: A key of `LOCK_IMPLEMENTATIONS`.
-        slow_every: Every Nth critical section lasts longer than the TTL. 0 disables this.
-    """
+    """The configuration of one worker process."""
 
     url: str
-    lock: str
     tasks: int
     ttl: float
     number: int = 0
-    work_s: float = 0.001
-    slow_every: int = 0
 
 
 # Code that runs in the worker process.
 
 
-class SectionGrant(NamedTuple):
-    """The fencing token, deadline and validity check of one critical section."""
-
-    fencing_token: int
-    deadline_ns: int
-    is_held: Callable[[], bool]
-
-
-Section = Callable[[], AbstractAsyncContextManager[SectionGrant]]
-NEVER_NS = 1 << 62
+async def _serve(config: WorkerConfig) -> None:
+    locks = LockClient.from_url(config.url, label=f"worker-{config.number}")
+    async with locks, asyncio.TaskGroup() as group:
+        _emit("ready")
+        for task in range(config.tasks):
+            group.create_task(_contend(locks, config.ttl, task))
 
 
-def permits_for_worker(number: int) -> int:
-    """Worker 0 simulates another deployment that is configured with one permit fewer."""
-    return PERMITS if number else PERMITS - 1
-
-
-def create_lock(locks: LockClient, config: WorkerConfig) -> Lock:
-    """Create the worker's lock. For a read-write lock, worker 0 is the writer."""
-    if config.lock == "semaphore":
-        return locks.semaphore(NAME, permits=permits_for_worker(config.number), ttl=config.ttl)
-    if config.lock == "readers, writer":
-        return (locks.read_lock if config.number else locks.write_lock)(NAME, ttl=config.ttl)
-    return locks.lock(NAME, ttl=config.ttl)
-
-
-@contextlib.asynccontextmanager
-async def open_aiodlock(config: WorkerConfig) -> AsyncIterator[Section]:
-    """Use aiodlock. Several space-separated URLs form a quorum."""
-    urls: Any = config.url.split()
-    create_client = LockClient.redlock if len(urls) > 1 else LockClient.from_url
-    async with create_client(
-        urls if len(urls) > 1 else urls[0], label=f"worker-{config.number}"
-    ) as locks:
-        lock = create_lock(locks, config)
-
-        @contextlib.asynccontextmanager
-        async def section() -> AsyncIterator[SectionGrant]:
-            async with lock as lease:
-                lease.check()
-                deadline_ns = time.monotonic_ns() + int(lease.remaining * 1e9)
-                yield SectionGrant(lease.fencing_token, deadline_ns, lambda: lease.is_held)
-
-        yield section
-
-
-@contextlib.asynccontextmanager
-async def open_multi_lock(config: WorkerConfig) -> AsyncIterator[Section]:
-    """Use a multi-lock on the contended name and two others, listed in random order."""
-    async with LockClient.from_url(config.url, label=f"worker-{config.number}") as locks:
-
-        @contextlib.asynccontextmanager
-        async def section() -> AsyncIterator[SectionGrant]:
-            names = random.sample([NAME, "a", "z"], 3)
-            async with locks.multi_lock(*names, ttl=config.ttl) as leases:
+async def _contend(locks: LockClient, ttl: float, task: int) -> None:
+    """Lock the contended name and two others, listed in random order."""
+    while True:
+        names = random.sample([NAME, "a", "z"], 3)
+        with contextlib.suppress(LeaseLostError):
+            async with locks.multi_lock(*names, ttl=ttl) as leases:
                 lease = leases[NAME]
                 leases.check()
                 deadline_ns = time.monotonic_ns() + int(lease.remaining * 1e9)
-                yield SectionGrant(lease.fencing_token, deadline_ns, lambda: leases.is_held)
-
-        yield section
-
-
-@contextlib.asynccontextmanager
-async def open_naive_lock(config: WorkerConfig) -> AsyncIterator[Section]:
-    """Use a deliberately broken lock, as a negative control.
-
-    With "check then set", two workers can both see that the key is missing. With "SET NX, DEL", a
-    holder whose TTL has expired deletes the next holder's key.
-    """
-    checks_first = config.lock == "check then set"
-    px = round(config.ttl * 1000)
-
-    @contextlib.asynccontextmanager
-    async def section() -> AsyncIterator[SectionGrant]:
-        while (checks_first and await redis.exists(KEY)) or not (  # noqa: ASYNC110
-            await redis.set(KEY, "locked", nx=not checks_first, px=px)
-        ):
-            await asyncio.sleep(random.uniform(0.001, 0.01))
-        yield SectionGrant(0, NEVER_NS, lambda: True)
-        await redis.delete(KEY)
-
-    async with Redis.from_url(config.url) as redis:
-        yield section
-
-
-LOCK_IMPLEMENTATIONS: dict[str, Callable[[WorkerConfig], AbstractAsyncContextManager[Section]]] = {
-    "aiodlock": open_aiodlock,
-    "several names": open_multi_lock,
-    "readers, writer": open_aiodlock,
-    "semaphore": open_aiodlock,
-    "check then set": open_naive_lock,
-    "SET NX, DEL": open_naive_lock,
-}
-SHARED_LOCK_TYPES = ("readers, writer", "semaphore")
-
-
-async def _serve(config: WorkerConfig) -> None:
-    async with LOCK_IMPLEMENTATIONS[config.lock](config) as section, asyncio.TaskGroup() as group:
-        _emit("ready")
-        for task in range(config.tasks):
-            group.create_task(_contend(config, task, section))
-
-
-async def _contend(config: WorkerConfig, task: int, section: Section) -> None:
-    sections = 0
-    while True:
-        sections += 1
-        is_slow = config.slow_every and sections % config.slow_every == 0
-        work_s = 1.5 * config.ttl if is_slow else config.work_s * random.random()
-        try:
-            async with section() as grant:
                 enter_ns = time.monotonic_ns()
-                if enter_ns >= grant.deadline_ns:  # The process stalled right after the grant.
+                if enter_ns >= deadline_ns:  # The process stalled right after the grant.
                     continue
-                _emit(f"enter {task} {enter_ns} {grant.fencing_token} {grant.deadline_ns}")
+                _emit(f"enter {task} {enter_ns} {lease.fencing_token} {deadline_ns}")
                 try:
-                    await asyncio.sleep(work_s)
+                    await asyncio.sleep(MAX_SECTION_S * random.random())
                 finally:  # Losing the lease cancels the sleep.
                     leave_ns = time.monotonic_ns()
-                    if not grant.is_held():  # The holder may rely on the lock until its deadline.
-                        leave_ns = min(leave_ns, grant.deadline_ns)
+                    if not leases.is_held:  # The holder may rely on the lock until its deadline.
+                        leave_ns = min(leave_ns, deadline_ns)
                     _emit(f"leave {task} {leave_ns}")
-        except LeaseLostError:
-            _emit(f"lost {task}")
 
 
 def _emit(event: str) -> None:
@@ -197,7 +90,6 @@ class ContenderProcess(WorkerProcess):
     def __init__(self, config: WorkerConfig) -> None:
         self.config = config
         self.intervals: list[Interval] = []
-        self.losses = 0
         self._holding: dict[int, tuple[int, int, int]] = {}
 
     @classmethod
@@ -217,15 +109,14 @@ class ContenderProcess(WorkerProcess):
         """Send SIGCONT."""
         self.process.send_signal(signal.SIGCONT)
 
-    async def kill(self, *, counts_as_killed: bool = True) -> int:
-        """Kill the process and close its open intervals. Return the time of the kill, in ns."""
+    async def kill(self, *, counts_as_killed: bool = True) -> None:
+        """Kill the process and close its open intervals."""
         at_ns = time.monotonic_ns()
         await self.stop()
         for task, (enter_ns, _, deadline_ns) in tuple(self._holding.items()):
             self._end_interval(
                 task, max(enter_ns, min(at_ns, deadline_ns)), was_killed=counts_as_killed
             )
-        return at_ns
 
     def on_line(self, line: str) -> None:
         match line.split():
@@ -233,8 +124,6 @@ class ContenderProcess(WorkerProcess):
                 self._holding[int(task)] = int(at_ns), int(token), int(deadline_ns)
             case ["leave", task, at_ns]:
                 self._end_interval(int(task), int(at_ns), was_killed=False)
-            case ["lost", _]:
-                self.losses += 1
             case _:
                 raise AssertionError(f"unexpected worker output: {line!r}")
 
@@ -244,18 +133,11 @@ class ContenderProcess(WorkerProcess):
         self.intervals.append(Interval(task_id, enter_ns, at_ns, token, was_killed))
 
 
-class KillEvent(NamedTuple):
-    """When a worker was killed, and whether it held the lock at the time."""
-
-    at_ns: int
-    hit_holder: bool
-
-
 class ContenderPool:
     """An async context manager that starts the workers and waits until all are ready."""
 
     def __init__(self, config: WorkerConfig, *, workers: int, redis: Redis) -> None:
-        self.kills: list[KillEvent] = []
+        self.kills = 0
         self._config = config
         self._count = workers
         self._redis = redis
@@ -295,24 +177,15 @@ class ContenderPool:
                     continue
                 self._running[number].pause()
                 if await self._get_holder() == number:
-                    return await self.kill(number, is_holder=True)
+                    await self._running[number].kill()
+                    self.kills += 1
+                    return await self._start(number)
                 self._running[number].resume()
-
-    async def kill(self, number: int, *, is_holder: bool = False) -> None:
-        """Kill and restart the worker with this number."""
-        at_ns = await self._running[number].kill()
-        self.kills.append(KillEvent(at_ns, is_holder or await self._get_holder() == number))
-        await self._start(number)
 
     @property
     def history(self) -> list[Interval]:
         """All completed critical sections."""
         return [interval for worker in self._all_workers for interval in worker.intervals]
-
-    @property
-    def losses(self) -> int:
-        """The number of leases that were lost while held."""
-        return sum(worker.losses for worker in self._all_workers)
 
     @property
     def crashed(self) -> int:
@@ -327,17 +200,9 @@ class ContenderPool:
         self._all_workers.append(worker)
 
     async def _get_holder(self) -> int | None:
-        if self._config.lock in SHARED_LOCK_TYPES:
-            value = str((await self._redis.zrange(KEY, 0, 0) or [""])[0])
-        else:
-            value = str(await self._redis.get(KEY) or "")
+        value = str(await self._redis.get(KEY) or "")
         label, _, _ = value.partition(":")
         return int(label.removeprefix("worker-")) if label else None
-
-
-def find_live_overlaps(history: list[Interval]) -> list[tuple[Interval, Interval]]:
-    """Return the pairs of overlapping intervals in which neither holder was killed."""
-    return [both for both in find_overlaps(history) if not any(each.was_killed for each in both)]
 
 
 if __name__ == "__main__":
