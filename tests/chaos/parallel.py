@@ -36,7 +36,8 @@ def _run(request: RunRequest) -> PlanResult:
     folder = Path(tempfile.mkdtemp(prefix=f"aiodlock-{request.plan}-"))
     is_expected = False
     try:
-        with _use_own_ports():
+        # The workers apply a bug too, but a bug in SQL must be present when the database is set up.
+        with _use_own_ports(), request.bug.apply() if request.bug else contextlib.nullcontext():
             result = asyncio.run(run_plan(request, folder))
         is_expected = not (result.missed_goals if request.bug else result.problems)
         return result

@@ -45,7 +45,7 @@ class RunRequest:
         holds: The minimum number of critical sections.
         lost_leases: The minimum number of lost leases.
         until: A further goal.
-        bug: A deliberate bug to apply in the workers.
+        bug: A deliberate bug to apply.
     """
 
     plan: str

@@ -69,9 +69,9 @@ BUGS = {
         "kill the leader",
         "too many holders",
     ),
-    "PostgreSQL: a commit that the standby did not confirm counts": DeliberateBug(
+    "PostgreSQL: a grant does not wait for the standby": DeliberateBug(
         SourceMutation(
-            "aiodlock/_backends/postgres/batching.py", "if self._warning is not None:", "if False:"
+            "aiodlock/_backends/postgres/sql/entry.sql", "IF NOT _must_sync THEN", "IF true THEN"
         ),
         "postgres",
         "promote a lagging standby",
@@ -119,13 +119,13 @@ def test_plan_catches_deliberate_bug(name: str) -> None:
 
 @pytest.mark.mutation
 @pytest.mark.parametrize("name", PLANS)
-async def test_deployment_reports_an_unreleased_lock_as_left_behind(name: str) -> None:
+async def test_deployment_reports_a_held_lock_as_left_behind(name: str) -> None:
     async with PLANS[name].deployment() as deployment, AsyncExitStack() as stack:
         direct, _ = await deployment.start()
         assert await deployment.find_leftovers() == []
         locks = await direct.open(stack, "control")
-        await locks.lock("forgotten").acquire(wait_timeout=60)
-        assert await deployment.find_leftovers() != []
+        async with locks.lock("held").acquire(wait_timeout=60):
+            assert await deployment.find_leftovers() != []
 
 
 @pytest.mark.parametrize("name", BUGS)

@@ -32,7 +32,7 @@ class TaskStyle:
     lock: str
     mode: Literal["exclusive", "read", "write", "permit"] = "exclusive"
     body: Literal["sleep", "client", "stubborn"] = "sleep"
-    slow_every: int = 12
+    slow_every: int = 20
     polls: bool = False
     on_lost: Literal["cancel", "raise"] = "cancel"
     auto_extend: bool = True
