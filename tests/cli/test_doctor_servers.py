@@ -450,7 +450,7 @@ async def test_command_unsupported_by_proxy_is_reported(
         replies = await original(connection, *commands)
         pairs = zip(commands, replies, strict=True)
         error = ResponseError("unsupported")
-        return [error if request[0] == command else reply for request, reply in pairs]
+        return [error if command in request else reply for request, reply in pairs]
 
     monkeypatch.setattr(_doctor_connection.ProbeConnection, "execute_many", execute_many)
     result = await run_doctor(server.url)

@@ -112,6 +112,23 @@ async def test_doctor_finds_no_danger_behind_envoy(proxy: ChaosProxy) -> None:
     assert "cluster" not in result.ok["server"]
 
 
+@pytest.mark.parametrize("command", ["TIME", "ZCARD", "SET", "PUBLISH"])
+@pytest.mark.parametrize("error", ["ERR unsupported command", "NOPERM blocked by the proxy"])
+async def test_doctor_accepts_a_command_that_works_only_inside_scripts(
+    proxy: ChaosProxy, command: str, error: str
+) -> None:
+    def reject(request: bytes) -> bytes:
+        is_rejected = request.split(b"\r\n", 3)[2].decode() == command
+        return reply_with(f"{{err = '{error}'}}") if is_rejected else request
+
+    proxy.rewrite_request = reject
+    async with LockClient.from_url(proxy.url) as locks, locks.lock("report") as lease:
+        await lease.extend()
+    result = await run_doctor(proxy.url)
+    assert {"clock", "permissions", "notifications"} <= result.ok.keys(), result.output
+    assert result.code != 2
+
+
 async def test_quorum_node_behind_envoy_is_not_mistaken_for_a_cluster_node(
     proxy: ChaosProxy, servers: list[LockServer]
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import cProfile
 import random
 import time
 from collections.abc import Callable, Coroutine
@@ -985,3 +986,27 @@ def test_owner_token_suffix_encodes_access_mode_and_limit(
     value = _tokens.parse_lock_value(f"{token}/7")
     assert value == (token, 7, f"srw-s7:{'0' * 32}")
     assert _tokens.parse_lock_value(f"{token}x/7") is None
+
+
+async def test_readers_that_share_a_lock_object_exit_without_searching(locks: LockClient) -> None:
+    """A search through the open blocks would make a mass exit take quadratic time."""
+    lock, may_exit, leases = locks.read_lock("n"), asyncio.Event(), []
+
+    async def read() -> None:
+        async with lock as lease:
+            leases.append(lease)
+            await may_exit.wait()
+        assert lease.state == "released"
+
+    counts: list[int] = []
+    for readers in (20, 200):
+        leases.clear()
+        may_exit.clear()
+        tasks = [asyncio.create_task(read()) for _ in range(readers)]
+        await wait_until(lambda: len(leases) == readers)  # noqa: B023
+        may_exit.set()
+        with cProfile.Profile() as profile:
+            await asyncio.gather(*tasks)
+        in_core = (entry for entry in profile.getstats() if "_core" in str(entry.code))
+        counts.append(sum(entry.callcount for entry in in_core) // readers)
+    assert counts[1] < 1.5 * counts[0]

@@ -202,3 +202,73 @@ for _ in range(12):
 print(min(counts[-4:]) - max(counts[:2]))
 """
     assert int(run(server, script, first=GEVENT_FIRST)) <= 0
+
+
+# Like uWSGI, fork without running aiodlock's handlers.
+FORK_WITHOUT_HANDLERS = """
+import asyncio, os, signal, traceback, warnings
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")
+os.register_at_fork = lambda **handlers: None
+def in_child(function):
+    if not (pid := os.fork()):
+        signal.alarm(30)
+        try:
+            function()
+        except BaseException:
+            traceback.print_exc()
+        os._exit(0)
+    assert os.waitpid(pid, 0)[1] == 0
+"""
+
+
+@pytest.mark.parametrize("first_call", ["pass", "locks.close(); locks.__enter__()"])
+def test_client_works_after_a_fork_that_runs_no_handlers(
+    server: LockServer, first_call: str
+) -> None:
+    script = f"""
+def request():
+    {first_call}
+    with locks.lock("request") as lease:
+        print(lease.holder != startup.holder, startup.state, flush=True)
+
+with locks.lock("startup") as startup:
+    in_child(request)
+    startup.extend()
+"""
+    assert run(server, script, first=FORK_WITHOUT_HANDLERS) == "True lost\n"
+
+
+def test_threads_and_max_stall_work_after_a_fork_that_runs_no_handlers(server: LockServer) -> None:
+    """The parent has an idle worker thread, and another thread holds the stall guard's mutex."""
+    script = """
+import aiodlock
+from aiodlock._core import stall
+
+async def work():
+    async with aiodlock.LockClient.from_url(os.environ["LOCK_URL"], max_stall=30) as client:
+        async with client.lock("work"):
+            await aiodlock.run_in_thread(print, "done", flush=True)
+
+def hold_mutex():
+    with stall._locked():
+        held.set()
+        time.sleep(600)
+
+asyncio.run(work())
+held = threading.Event()
+threading.Thread(target=hold_mutex, daemon=True).start()
+held.wait()
+in_child(lambda: asyncio.run(work()))
+os._exit(0)
+"""
+    assert run(server, script, first=FORK_WITHOUT_HANDLERS) == "done\ndone\n"
+
+
+@pytest.mark.parametrize("first", ["", "import time; del time.clock_gettime"], ids=["unix", "win"])
+def test_wait_times_out_while_time_is_frozen(server: LockServer, first: str) -> None:
+    script = """
+import freezegun
+with freezegun.freeze_time("2024-01-01"), locks.lock("a"):
+    print(locks.lock("a").try_acquire(wait_timeout=0.2))
+"""
+    assert run(server, script, first=first) == "None\n"

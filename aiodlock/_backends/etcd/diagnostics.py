@@ -78,8 +78,9 @@ async def _probe_member(
             )
             version = await gateway.fetch_text("/version")
             metrics = await gateway.fetch_text("/metrics")
-            # Some etcd versions allow only the root user to make these requests.
-            with contextlib.suppress(PermissionDeniedError):
+            # Some etcd versions allow only the root user to make these requests, and a proxy
+            # may block them. Locks need neither.
+            with contextlib.suppress(PermissionDeniedError, TransientError):
                 members = (await gateway.request("cluster/member/list", {}))["members"]
                 voters = sum(not member.get("isLearner") for member in members)
                 # Read the alarms from the response to a status request. The dedicated request for
@@ -140,7 +141,7 @@ def _check_failover(
     if (clusters := len({member.cluster_id for member in members})) > 1:
         yield "etcd-multiple-clusters", f"the URL lists members of {clusters} clusters"
     elif not voters:
-        yield "check-skipped", "members and alarms (permission denied)"
+        yield "check-skipped", "members and alarms (the request was rejected)"
     elif voters < 3:
         yield "etcd-few-members", f"voting members: {voters}"
     elif len(members) + len(unreachable) == 1:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from aiodlock import Lease, LockClient, LockTimeoutError, ServerUnreachableError
+from tests.backends.etcd.harness import diagnose_finding_ids
 from tests.support.dns import fake_dns, route_by_address
 from tests.support.timing import approx_s
 from tests.support.virtual.etcd import FakeEtcd, connect_without_sockets
@@ -281,3 +282,17 @@ async def test_lagging_member_cannot_end_a_cooldown_early(fake: FakeEtcd) -> Non
         assert key["lease"] not in reusable  # A former leader may have missed its renewal.
         fake.members[0].overrides["timetolive"] = {"header": {}, "TTL": -1}  # Not applied yet.
         assert await locks.lock("a").try_acquire() is None
+
+
+# Diagnostics.
+
+
+async def test_doctor_skips_checks_that_a_proxy_blocks(fake: FakeEtcd) -> None:
+    """Locks work through such a proxy, so the server must not be reported as unreachable."""
+    for path in ("/metrics", "/v3/cluster/", "/v3/maintenance/"):
+        fake.members[0].overrides[path] = {"code": 5, "message": "Not Found"}
+    async with create_client() as locks:
+        await acquire_and_release(locks)
+    findings = await diagnose_finding_ids(f"etcd://{IPS[0]}")
+    assert {"server", "check-skipped"} <= findings
+    assert not findings & {"unreachable", "etcd-no-gateway"}

@@ -16,6 +16,7 @@ from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
 from ...diagnostics import DiagnosticsConfig
 from ..compat import NO_DRIVER_INFO_OPTIONS, get_connection
+from ..connection.protocol import LuaScript
 from ..url import RedisUrl
 from .facts import ServerFacts, format_server_error
 
@@ -28,6 +29,7 @@ and the timeout of each command, to allow time for connecting.
 """
 # The checks open one connection to test the login, one for commands and one for Pub/Sub.
 _CONNECTION_COUNT: Final = 3
+_CALL_SCRIPT: Final = LuaScript("call")
 
 
 class ProbeConnection:
@@ -128,6 +130,20 @@ class ProbeConnection:
             for command in commands:
                 pipe.execute_command(*command)
             replies: list[Any] = await pipe.execute(raise_on_error=False)
+        return replies
+
+    async def execute_script_commands(self, key: str, *commands: tuple[str, ...]) -> list[Any]:
+        """Like `execute_many`, for commands that locks run only inside scripts.
+
+        A proxy may reject such a command when it is sent directly, so a command has failed only if
+        it also fails in a script, which is routed by `key`. In that case, return the direct error,
+        which is more specific: a script also fails if scripts are not allowed at all.
+        """
+        replies = await self.execute_many(*commands)
+        failed = [index for index, reply in enumerate(replies) if isinstance(reply, Exception)]
+        calls = (("EVAL", _CALL_SCRIPT.source, "1", key, *commands[index]) for index in failed)
+        for index, reply in zip(failed, await self.execute_many(*calls), strict=True):
+            replies[index] = replies[index] if isinstance(reply, Exception) else reply
         return replies
 
     async def aclose(self) -> None:

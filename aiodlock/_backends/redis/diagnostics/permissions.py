@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
-from redis.exceptions import MovedError, RedisError, ResponseError
+from redis.exceptions import MovedError, RedisError
 
 from ...._core import tokens
 from ...._core.errors import PermissionDeniedError
@@ -40,7 +40,7 @@ _CANDIDATE_KEY_COUNT: Final = 256
 _PROBE_KEY_TTL_MS: Final = 5000
 
 # These commands run on a test key that does not exist, so they change nothing. The XX option makes
-# SET and ZADD update only existing entries.
+# SET and ZADD update only existing entries. Locks run the commands before EVAL only inside scripts.
 _REQUIRED_COMMANDS: Final[tuple[tuple[str, ...], ...]] = (
     ("EXISTS", "key"),
     ("GET", "key"),
@@ -77,7 +77,9 @@ async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
     key, placeholders = keys.lock, {"key": keys.lock, "counter": keys.fence}
     templates = _REQUIRED_COMMANDS + (_CLUSTER_COMMANDS if facts.has_cluster_url else ())
     commands = [tuple(placeholders.get(arg, arg) for arg in template) for template in templates]
-    replies = await probe.execute_many(*commands)
+    first_direct = [command[0] for command in commands].index("EVAL")
+    replies = await probe.execute_script_commands(key, *commands[:first_direct])
+    replies += await probe.execute_many(*commands[first_direct:])
     facts.denied = list(dict.fromkeys(_find_denied_rules(commands, replies, probe.config.prefix)))
     rules = set(facts.denied)
     if is_local and not {"+set", "+del", f"~{probe.config.prefix}*"} & rules:
@@ -134,12 +136,10 @@ def _find_denied_rules(
 
 async def _probe_write(probe: ProbeConnection, key: str) -> None:
     """Write `key` with a TTL, then delete it."""
-    probe.check_deadline()
     try:
-        await probe.redis.set(key, "", px=_PROBE_KEY_TTL_MS)
-        probe.facts.write_error = ""
-    except ResponseError as error:
-        probe.facts.write_error = format_server_error(error)
+        command = ("SET", key, "", "PX", str(_PROBE_KEY_TTL_MS))
+        (reply,) = await probe.execute_script_commands(key, command)
+        probe.facts.write_error = format_server_error(reply) if isinstance(reply, Exception) else ""
     finally:
         with contextlib.suppress(RedisError, OSError):
             await probe.redis.delete(key)

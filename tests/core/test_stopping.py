@@ -1,0 +1,424 @@
+"""Code that swallows its cancellation is cancelled again until it stops. All times are exact."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any
+
+import anyio
+import pytest
+from fastapi import FastAPI
+from httpx2 import ASGITransport, AsyncClient
+from redis.asyncio import Redis
+
+from aiodlock import Lease, LeaseLostError, LockClient, LostReason, run_in_thread
+from aiodlock.fastapi import Locked, install
+from aiodlock.testing import lose_lease
+from tests.conftest import MakeClient
+from tests.support.holders import find_timers, warm_up
+from tests.support.internals import _scope, get_controller
+from tests.support.polling import HANG_TIMEOUT_S, wait_until
+from tests.support.proxy import ChaosProxy
+from tests.support.timing import approx_s
+
+GRACE_S = 5.0
+WARNING = "is still running 5 s after it was told to stop"
+Body = Callable[[], Awaitable[None]]
+
+
+class StubbornBody:
+    """Swallows `count` cancellations, and records when each one arrived."""
+
+    def __init__(self, count: int = 3) -> None:
+        self._count = count
+        self.has_started = asyncio.Event()
+        self._times: list[float] = []
+
+    async def run(self) -> None:
+        self.has_started.set()
+        if len(self._times) > self._count:  # A job has started its next run.
+            await asyncio.Event().wait()
+        while True:
+            try:
+                await asyncio.sleep(100)
+                return
+            except asyncio.CancelledError:
+                self._times.append(time.monotonic())
+                if len(self._times) > self._count:
+                    raise
+
+    @property
+    def delays(self) -> list[float]:
+        """The time of each cancellation, counted from the first."""
+        return [at - self._times[0] for at in self._times]
+
+
+def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the lock name of each warning about code that has not stopped."""
+    return [vars(record)["lock_name"] for record in caplog.records if WARNING in record.message]
+
+
+async def assert_no_cancellation_remains() -> None:
+    task = asyncio.current_task()
+    assert task is not None
+    assert (task.cancelling(), find_timers(_scope.RepeatedCancellation)) == (0, [])
+    await asyncio.sleep(2 * GRACE_S)
+
+
+async def in_block(locks: LockClient, body: Body) -> None:
+    async with locks.lock("g:n"):
+        await body()
+
+
+async def in_reentrant_blocks(locks: LockClient, body: Body) -> None:
+    async with locks.lock("g:n", reentrant=True), locks.lock("g:n", reentrant=True):
+        await body()
+
+
+async def in_multi_lock(locks: LockClient, body: Body) -> None:
+    async with locks.multi_lock("a", "g:n"):
+        await body()
+
+
+async def in_election(locks: LockClient, body: Body) -> None:
+    async with locks.election("g:n"):
+        await body()
+
+
+async def in_decorator(locks: LockClient, body: Body) -> None:
+    await locks.locked("g:n")(body)()
+
+
+async def in_once(locks: LockClient, body: Body) -> None:
+    await locks.once("g:n", result_ttl=60)(body)()
+
+
+async def in_job(locks: LockClient, body: Any) -> None:
+    await locks.run_job("g:n", body)
+
+
+async def in_cron_job(locks: LockClient, body: Any) -> None:
+    await locks.run_job("g:n", body, cron="*/30 * * * * *")
+
+
+async def in_partitioner(locks: LockClient, body: Body) -> None:
+    async def serve(item: str) -> None:
+        await body()
+
+    async with locks.partitioner("g", ["n"], serve):
+        await asyncio.Event().wait()
+
+
+async def in_route(locks: LockClient, body: Body) -> None:
+    app = FastAPI()
+    install(app, locks)
+
+    @app.get("/", dependencies=[Locked("g:n")])
+    async def route() -> None:
+        await body()
+
+    async with AsyncClient(transport=ASGITransport(app), base_url="http://test") as client:
+        assert (await client.get("/")).status_code == 409
+
+
+BLOCKS = [in_block, in_reentrant_blocks, in_multi_lock, in_election, in_decorator, in_once]
+WORKERS = [in_job, in_cron_job, in_partitioner]
+STOPPED_BY_FIRST_BURST = [0, *[approx_s(GRACE_S)] * 3]
+
+
+@pytest.mark.parametrize("hold", [*BLOCKS, *WORKERS, in_route])
+async def test_body_that_swallows_cancellations_stops_after_a_loss(
+    locks: LockClient, caplog: pytest.LogCaptureFixture, hold: Any
+) -> None:
+    body = StubbornBody()
+    task = asyncio.create_task(hold(locks, body.run))
+    await body.has_started.wait()
+    await lose_lease(locks, "g:n")
+    await asyncio.sleep(2 * GRACE_S)
+    assert body.delays == STOPPED_BY_FIRST_BURST
+    assert list_warnings(caplog) == ["g:n"]
+    if hold in WORKERS:
+        assert task.cancel()  # It has survived the loss.
+        await asyncio.wait([task])
+    else:
+        with pytest.raises(LeaseLostError) if hold in BLOCKS else contextlib.nullcontext():
+            task.result()
+        assert task.cancelling() == 0
+    await assert_no_cancellation_remains()
+
+
+@pytest.mark.parametrize("hold", WORKERS)
+async def test_worker_that_swallows_cancellations_stops_at_shutdown(
+    locks: LockClient, caplog: pytest.LogCaptureFixture, hold: Any
+) -> None:
+    body = StubbornBody()
+    task = asyncio.create_task(hold(locks, body.run))
+    await body.has_started.wait()
+    task.cancel()
+    await asyncio.sleep(GRACE_S - 0.1)
+    assert (await locks.lock("g:n").inspect()).held
+    await asyncio.sleep(0.2)
+    assert (body.delays, task.cancelled()) == (STOPPED_BY_FIRST_BURST, True)
+    assert not (await locks.lock("g:n").inspect()).held
+    assert list_warnings(caplog) == ["g:n"]
+    await assert_no_cancellation_remains()
+
+
+async def test_item_function_that_swallows_cancellations_stops_at_shutdown(
+    locks: LockClient,
+) -> None:
+    body = StubbornBody()
+
+    async def list_items() -> list[str]:
+        await body.run()
+        return []
+
+    async def serve(item: str) -> None: ...
+
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(1), locks.partitioner("g", list_items, serve):
+            pass
+    assert body.delays == STOPPED_BY_FIRST_BURST
+
+
+async def test_max_hold_stops_a_block_that_swallows_cancellations(locks: LockClient) -> None:
+    body = StubbornBody()
+    with pytest.raises(LeaseLostError):
+        async with locks.lock("n", ttl=1, max_hold=2):
+            await body.run()
+    assert body.delays == STOPPED_BY_FIRST_BURST
+    await assert_no_cancellation_remains()
+
+
+async def test_max_hold_stops_a_job_that_swallows_cancellations(locks: LockClient) -> None:
+    body = StubbornBody()
+    task = asyncio.create_task(locks.run_job("n", body.run, every=60, max_hold=2))
+    await asyncio.sleep(2 + GRACE_S + 0.01)
+    assert body.delays == STOPPED_BY_FIRST_BURST
+    task.cancel()
+    await asyncio.wait([task])
+
+
+async def test_closing_client_releases_the_lock_of_a_block_that_swallows_cancellations(
+    make_client: MakeClient, redis: Redis
+) -> None:
+    locks, body = make_client(), StubbornBody()
+    task = asyncio.create_task(in_block(locks, body.run))
+    await body.has_started.wait()
+    await locks.aclose()
+    assert isinstance(task.exception(), LeaseLostError)
+    assert not await redis.exists("aiodlock:{g:n}")
+
+
+async def test_cancellations_come_in_a_burst_every_second(
+    locks: LockClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    body = StubbornBody(count=30)
+    with pytest.raises(LeaseLostError):
+        async with locks.lock("n", ttl=1, auto_extend=False):
+            await body.run()
+    assert body.delays == [0, *(approx_s(at) for at in (5, 6, 7) for _ in range(10))]
+    assert list_warnings(caplog) == ["n"]
+
+
+@pytest.mark.parametrize("hold", [in_block, *WORKERS])
+async def test_cleanup_within_the_grace_period_is_not_interrupted(
+    locks: LockClient, caplog: pytest.LogCaptureFixture, hold: Any
+) -> None:
+    events: list[str] = []
+
+    async def body() -> None:
+        events.append("started")
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(GRACE_S - 0.1)
+            events.append("cleaned up")
+
+    task = asyncio.create_task(hold(locks, body))
+    await wait_until(lambda: events, 60)
+    await lose_lease(locks, "g:n")
+    await asyncio.sleep(2 * GRACE_S)
+    assert (events[:2], list_warnings(caplog)) == (["started", "cleaned up"], [])
+    assert find_timers(_scope.RepeatedCancellation) == []
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+
+
+async def test_block_that_loses_nothing_or_may_finish_has_no_timer(locks: LockClient) -> None:
+    async with locks.lock("n"):
+        await assert_no_cancellation_remains()
+    with pytest.raises(LeaseLostError):
+        async with locks.lock("n", on_lost="raise"):
+            await lose_lease(locks, "n")
+            await assert_no_cancellation_remains()
+
+
+async def notice_by_check(locks: LockClient, lease: Lease) -> None:
+    time.sleep(2)  # noqa: ASYNC251 - block the loop, so that the watchdog cannot notice
+    lease.check()
+
+
+async def notice_on_inner_exit(locks: LockClient, lease: Lease) -> None:
+    async with locks.lock("n", reentrant=True):
+        time.sleep(2)  # noqa: ASYNC251
+
+
+@pytest.mark.parametrize("notice", [notice_by_check, notice_on_inner_exit])
+async def test_block_that_catches_the_error_and_carries_on_is_stopped(
+    locks: LockClient, notice: Any
+) -> None:
+    """The task noticed the loss before the watchdog did, so it got no first cancellation."""
+    noticed_at = 0.0
+    with pytest.raises(LeaseLostError):
+        async with locks.lock("n", ttl=1, reentrant=True) as lease:
+            with pytest.raises(LeaseLostError):
+                await notice(locks, lease)
+            noticed_at = time.monotonic()
+            await asyncio.sleep(100)
+    assert time.monotonic() - noticed_at == approx_s(GRACE_S)
+    await assert_no_cancellation_remains()
+
+
+async def test_block_that_uncancels_itself_is_stopped(locks: LockClient) -> None:
+    task = asyncio.current_task()
+    assert task is not None
+    with pytest.raises(LeaseLostError):
+        async with locks.lock("n", ttl=1, auto_extend=False):
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(100)
+            task.uncancel()
+            await asyncio.sleep(GRACE_S - 0.01)
+            for _ in range(10_000):
+                await asyncio.sleep(0)
+            pytest.fail("the block was not cancelled again")
+    await assert_no_cancellation_remains()
+
+
+@contextlib.asynccontextmanager
+async def anyio_scope() -> AsyncIterator[None]:
+    with anyio.fail_after(1000):
+        yield
+
+
+SCOPES: dict[str, Callable[[LockClient], Any]] = {
+    "block": lambda locks: locks.lock("other"),
+    "lost block": lambda locks: locks.lock("other", ttl=2, auto_extend=False),
+    "timeout": lambda _: asyncio.timeout(1000),
+    "task group": lambda _: asyncio.TaskGroup(),
+    "anyio scope": lambda _: anyio_scope(),
+    "anyio task group": lambda _: anyio.create_task_group(),
+}
+
+
+@pytest.mark.parametrize("position", ["inside", "outside"])
+@pytest.mark.parametrize("scope", SCOPES)
+async def test_repeated_cancellation_leaves_nothing_behind_in_other_scopes(
+    locks: LockClient, redis: Redis, scope: str, position: str
+) -> None:
+    managers = [locks.lock("n", ttl=1, auto_extend=False), SCOPES[scope](locks)]
+    outer, inner = managers if position == "inside" else managers[::-1]
+    body = StubbornBody()
+    with pytest.RaisesGroup(LeaseLostError, allow_unwrapped=True):
+        async with outer, inner:
+            await body.run()
+    assert body.delays == STOPPED_BY_FIRST_BURST
+    assert not await redis.exists("aiodlock:{other}")
+    await assert_no_cancellation_remains()
+
+
+async def test_repetition_ends_with_the_inner_block_if_only_that_was_lost(
+    locks: LockClient,
+) -> None:
+    async with locks.lock("outer"):
+        with pytest.raises(LeaseLostError):
+            async with locks.lock("n", ttl=1, auto_extend=False):
+                await StubbornBody().run()
+        await assert_no_cancellation_remains()
+
+
+async def test_repetition_outlasts_the_inner_block_if_both_were_lost(
+    locks: LockClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    began = time.monotonic()
+    with pytest.raises(LeaseLostError, match="outer"):
+        async with locks.lock("outer", ttl=2, auto_extend=False):
+            with pytest.raises(LeaseLostError):
+                async with locks.lock("inner", ttl=1, auto_extend=False):
+                    with contextlib.suppress(asyncio.CancelledError):
+                        await asyncio.sleep(100)
+                    await asyncio.sleep(2)
+            await asyncio.sleep(100)
+    assert time.monotonic() - began == pytest.approx(1 + GRACE_S, abs=0.02)
+    assert list_warnings(caplog) == ["outer"]
+    await assert_no_cancellation_remains()
+
+
+async def test_external_cancellation_survives_the_repetition(locks: LockClient) -> None:
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(3), locks.lock("n", ttl=1, auto_extend=False):
+            await StubbornBody().run()
+    await assert_no_cancellation_remains()
+
+
+async def test_loss_while_the_block_is_exiting_starts_no_repetition(locks: LockClient) -> None:
+    with pytest.raises(LeaseLostError):
+        async with locks.multi_lock("a", "b") as leases:
+            with contextlib.suppress(asyncio.CancelledError):
+                await lose_lease(locks, "a")
+            controller = get_controller(leases["b"])
+            asyncio.get_running_loop().call_soon(controller.mark_lost, LostReason.DELETED)
+    await assert_no_cancellation_remains()
+
+
+@pytest.mark.realtime
+async def test_block_keeps_waiting_for_its_thread(
+    locks: LockClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It wakes up only for the first burst. The second one is never due in this test."""
+    monkeypatch.setattr(_scope, "CLEANUP_GRACE_S", 0)
+    monkeypatch.setattr(_scope, "_BURST_INTERVAL_S", 3600)
+    has_started, may_return = threading.Event(), threading.Event()
+
+    def work() -> None:
+        has_started.set()
+        may_return.wait(HANG_TIMEOUT_S)
+
+    task = asyncio.create_task(in_block(locks, lambda: run_in_thread(work)))
+    await wait_until(has_started.is_set)
+    await lose_lease(locks, "g:n")
+    now = asyncio.get_running_loop().time
+    await wait_until(
+        lambda: [t for t in find_timers(_scope.RepeatedCancellation) if t.when() > now() + 60]
+    )
+    assert not task.done()
+    may_return.set()
+    with pytest.raises(LeaseLostError):
+        await task
+
+
+@pytest.mark.parametrize("names", [["item"], ["item", "other"]], ids=["lock", "multi-lock"])
+@pytest.mark.parametrize("phase", ["acquire", "release"])
+async def test_cancellation_is_not_lost_in_a_cleanup_that_an_anyio_timeout_started(
+    make_client: MakeClient, proxy: ChaosProxy, names: list[str], phase: str
+) -> None:
+    """The cleanup raises AnyIO's cancellation again, which AnyIO before 4.16 would absorb."""
+    locks = await warm_up(make_client(proxy.url))
+
+    async def use_lock() -> None:
+        with anyio.move_on_after(0.5):
+            if phase == "acquire":
+                proxy.black_hole()
+            async with locks.multi_lock(*names) if names[1:] else locks.lock(*names):
+                proxy.black_hole()
+        await asyncio.sleep(100)
+
+    task = asyncio.create_task(use_lock())
+    await asyncio.sleep(1)
+    task.cancel()
+    await asyncio.wait([task], timeout=1)
+    assert task.cancelled()
