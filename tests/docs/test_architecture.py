@@ -14,10 +14,10 @@ GUIDE = PAGE.partition("## Reading guide")[2].partition("\n## ")[0]
 INVARIANTS = re.findall(r"\| (`[^|]+`) \| `(test_\w+)` \|$", GUIDE, re.MULTILINE)
 
 
-def list_core_functions() -> set[str]:
+def list_functions() -> set[str]:
     """Return each function as "module.function", and each method as "Class.method"."""
     names = set()
-    for path in (PACKAGE / "_core").glob("*.py"):
+    for path in (*PACKAGE.glob("_core/*.py"), *PACKAGE.glob("_backends/redis/*.py")):
         module = ast.parse(path.read_text("utf-8"))
         classes = [(node.name, node.body) for node in module.body if isinstance(node, ast.ClassDef)]
         for owner, body in [(path.stem, module.body), *classes]:
@@ -36,7 +36,7 @@ def test_function_or_script_of_each_invariant_exists() -> None:
     scripts = {path.name for path in (PACKAGE / "_backends/redis/lua").iterdir()}
     names = {name for cell, _ in INVARIANTS for name in re.findall(r"`(.+?)`", cell)}
     assert names
-    assert names - scripts - list_core_functions() == set()
+    assert names - scripts - list_functions() == set()
 
 
 def test_test_of_each_invariant_exists() -> None:
