@@ -69,11 +69,12 @@ async def test_clock_set_back_costs_one_grace_period(
     movable: MovableServer, elapsed_s: int
 ) -> None:
     """The client that notices has a shorter grace period, which must not replace the longer one."""
-    async with movable.connect(600) as locks, movable.connect(60) as hasty:
+    async with movable.connect(600) as locks:
         await read_grace_left_ms(locks)
         movable.set_offset(elapsed_s)
         if elapsed_s > 600:
             await acquire_and_release(locks)
+    async with movable.connect(60) as hasty:
         movable.set_offset(elapsed_s - HOUR_S)
         countdown = TtlCountdown()
         rounding_ms = 50
@@ -83,7 +84,7 @@ async def test_clock_set_back_costs_one_grace_period(
         movable.set_offset(elapsed_s - HOUR_S + 500)
         assert await read_grace_left_ms(hasty) <= 100_000
         movable.set_offset(elapsed_s - HOUR_S + 601)
-        await acquire_and_release(locks)
+        await acquire_and_release(hasty)
 
 
 async def test_holder_keeps_its_lease_when_the_clock_is_set_back(movable: MovableServer) -> None:
