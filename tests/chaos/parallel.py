@@ -7,6 +7,7 @@ import contextlib
 import multiprocessing
 import os
 import shutil
+import signal
 import socket
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -33,6 +34,8 @@ def start_runs(
 
 def _run(request: RunRequest) -> PlanResult:
     """Run a plan. If it fails, keep its journals."""
+    # If the pool is terminated, stop the servers properly. Frozen ones could otherwise remain.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     folder = Path(tempfile.mkdtemp(prefix=f"aiodlock-{request.plan}-"))
     is_expected = False
     try:

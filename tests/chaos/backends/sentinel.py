@@ -161,7 +161,7 @@ async def fail_over_unreplicated(env: ChaosEnvironment[Sentinels]) -> FaultScope
 
 
 def _list_faults(after_data_loss: Permits) -> tuple[FaultType, ...]:
-    """Return the faults. A minority or a majority is one of Sentinels."""
+    """Return the faults. The leader is the primary. Minorities and majorities are Sentinels."""
     return (
         *CLIENT_FAULTS,
         *QUORUM_FAULTS,
