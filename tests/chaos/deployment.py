@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import shutil
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
+from pathlib import Path
 from typing import ClassVar, TypeVar
 
 from aiodlock.testing import LockServer
@@ -94,7 +96,17 @@ class Deployment(AsyncExitStack, ABC):
         assert await asyncio.to_thread(server._wait_ready), f"the port of {server} is in use"
 
     async def wait_healthy(self) -> None:
-        await wait_until_solved(self.find_problem)
+        async def find_problem() -> str:
+            for server in self.servers:
+                status = server.process.poll()
+                assert status is None, f"{server} exited with {status}:\n{server._read_log_tail()}"
+            return await self.find_problem()
+
+        await wait_until_solved(find_problem)
+
+    def save_logs(self, folder: Path) -> None:
+        for server in self.servers:
+            shutil.copy(server._log_path, folder / f"server-{server.port}.log")
 
 
 async def poll_problem(find_problem: Callable[[], Awaitable[T]], timeout_s: float) -> T:

@@ -107,7 +107,7 @@ class PlanResult:
 
 
 async def run_plan(request: RunRequest, folder: Path) -> PlanResult:
-    """Run a plan, and keep the journals in `folder`."""
+    """Run a plan, and keep the journals and the servers' logs in `folder`."""
     async with PLANS[request.plan].deployment() as deployment, lock_server() as data_server:
         config = WorkerConfig(
             await deployment.start(),
@@ -118,6 +118,7 @@ async def run_plan(request: RunRequest, folder: Path) -> PlanResult:
             deployment.ttls_s,
             request.bug,
         )
+        deployment.callback(deployment.save_logs, folder)
         version = await deployment.get_version()
         async with WorkerPool(config) as pool:
             env = ChaosEnvironment(deployment, pool, random.Random(request.seed))
