@@ -54,7 +54,7 @@ from tests.support.internals import _clock, get_controller
 TICK_S = 0.04
 LAG_TICK_S = 0.025
 LAG_THRESHOLD_S = 0.005
-MAX_IDLE_S = 0.4
+MAX_IDLE_S = 1.0
 MAX_SHORT_SECTION_S = 0.005
 MAX_OVERRUN_S = 20.0
 """How long a body keeps working after it has lost its lease, unless aiodlock stops it."""
