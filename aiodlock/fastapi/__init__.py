@@ -4,15 +4,18 @@
 # function whose annotations refer to local variables of the enclosing function. That import would
 # turn the annotations into strings, and FastAPI could not resolve the variables in them.
 
+import asyncio
 import contextlib
 import functools
 import inspect
 import logging
 import math
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Annotated, Any, Final, Literal, cast
+
+import anyio
 
 try:
     import fastapi
@@ -21,10 +24,11 @@ except ModuleNotFoundError:
         "aiodlock.fastapi requires FastAPI: pip install 'aiodlock[fastapi]'"
     ) from None
 from fastapi import Depends, FastAPI, WebSocket
+from fastapi.middleware import Middleware
 from fastapi.requests import HTTPConnection
 from fastapi.responses import JSONResponse
 from fastapi.websockets import WebSocketState
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from .._client import LockClient
 from .._core.clock import MIN_TTL_S
@@ -47,7 +51,7 @@ __all__ = ["Locked", "get_lock_client", "install", "lock_responses"]
 
 _log = logging.getLogger("aiodlock")
 
-_RELEASES_KEY: Final = "aiodlock.releases"  # Where the ASGI scope stores a request's releases.
+_STATE_KEY: Final = "aiodlock.request"  # Where the ASGI scope stores the `_RequestState`.
 _NOT_INSTALLED_MESSAGE: Final = "Call aiodlock.fastapi.install(app, locks) for this app first"
 
 if "scope" not in inspect.signature(Depends).parameters:
@@ -66,8 +70,8 @@ def install(
     for closing this client, usually with `async with locks` in the app's lifespan. Call `install`
     separately for each mounted app. To use another client in a test, override `get_lock_client`.
 
-    This adds the middleware that releases each request's locks. If another middleware commits a
-    transaction, add it before you call `install`, so that it finishes before the release.
+    A request's locks are released after every middleware of the outermost installed app has
+    finished, including middleware that is added after this call.
 
     The handlers also apply to locks that an endpoint acquires directly. If you register your own
     handler for one of the errors below, your handler takes precedence.
@@ -108,7 +112,16 @@ def install(
             "app.dependency_overrides."
         )
     app.state.aiodlock = locks
-    app.add_middleware(_ReleaseMiddleware)
+    build_stack = app.build_middleware_stack
+
+    # Wrap the list of middleware and not the finished stack, because OpenTelemetry does not
+    # instrument an app whose stack starts with an unknown class.
+    def build_stack_with_release() -> ASGIApp:
+        release = Middleware(_ReleaseMiddleware)
+        app.user_middleware = [release, *app.user_middleware, release]
+        return build_stack()
+
+    app.build_middleware_stack = build_stack_with_release  # type: ignore[method-assign]
     for error_class, handler in _make_error_handlers(timeout_status, retry_after).items():
         if isinstance(app.exception_handlers.get(error_class, handler), _LockErrorHandler):
             app.add_exception_handler(error_class, cast(Any, handler))  # Handles WebSockets too.
@@ -180,8 +193,9 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
     was not called or the `LockClient` is closed.
 
     If the request is cancelled, the dependency immediately releases the lock or stops waiting for
-    it. FastAPI does not cancel a request when the HTTP client disconnects, unless the response is
-    being streamed.
+    it. Some servers cancel a request when its HTTP client disconnects. While the lock is held,
+    sending one part of the response or one WebSocket message may block for at most the lock's TTL.
+    After that, the request is aborted with `TimeoutError` and a warning is logged.
 
     Args:
         name: A template for the lock name, or a dependency that returns the lock name. A template
@@ -223,11 +237,50 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
     return _make_lease_dependency(name, scope, locks, tuple(sorted(options.items())))
 
 
+@dataclass
+class _RequestState:
+    """The locks of one request, shared by every `_ReleaseMiddleware` that it passes through."""
+
+    tasks: dict[Lease, asyncio.Task[Any] | None] = field(default_factory=dict)  # Their holders.
+    releases: contextlib.AsyncExitStack = field(default_factory=contextlib.AsyncExitStack)
+    open_middlewares: int = 0
+    stall_message: str | None = None
+
+    async def send_within_ttl(self, send: Send, message: Message) -> None:
+        """Send a message, but do not let a client that has stopped reading keep a lock."""
+        if self.stall_message:
+            raise TimeoutError(self.stall_message)
+        lease = min((x for x in self.tasks if x.is_held), key=lambda x: x.ttl, default=None)
+        if lease is None:
+            return await send(message)
+        try:
+            async with asyncio.timeout(lease.ttl) as timeout:
+                await send(message)
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+            self.stall_message = (
+                f"Aborting a request that holds lock {lease.name!r}: its client has disconnected "
+                f"or is not reading, and a send has blocked for the lock's TTL ({lease.ttl:g} s)"
+            )
+            _log.warning("%s", self.stall_message, extra={"lock_name": lease.name})
+            # The error does not end the request if it is caught, or if the sender is another task,
+            # as in a WebSocket broadcast. Leave time for a rollback, and then cancel the request.
+            asyncio.get_running_loop().call_later(lease.ttl, self._cancel_holders)
+            raise TimeoutError(self.stall_message) from None
+
+    def _cancel_holders(self) -> None:
+        for task in {task for lease, task in self.tasks.items() if task and lease.is_held}:
+            task.cancel()
+
+
 @dataclass(frozen=True)
 class _ReleaseMiddleware:
     """Releases the locks of a request after everything else has finished.
 
-    FastAPI closes dependencies in reverse order, so no dependency can be sure to finish last.
+    FastAPI closes dependencies in reverse order, so no dependency can be sure to finish last. Each
+    installed app has one instance outside its other middleware and one inside, and the last one to
+    finish releases. That is the outermost, unless a middleware leaves the route running in a task.
     """
 
     app: ASGIApp
@@ -235,9 +288,36 @@ class _ReleaseMiddleware:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         # A server may copy the context variables of the connection's previous request.
         request_leases.set(())
-        async with contextlib.AsyncExitStack() as releases:
-            scope[_RELEASES_KEY] = releases
+        state = scope.get(_STATE_KEY)
+        if state is None or not state.open_middlewares:
+            state = scope[_STATE_KEY] = _RequestState()
+            send = functools.partial(state.send_within_ttl, send)
+        state.open_middlewares += 1
+        try:
             await self.app(scope, receive, send)
+        finally:
+            state.open_middlewares -= 1
+            if not state.open_middlewares:
+                await state.releases.aclose()
+
+
+@contextlib.contextmanager
+def _track_handler(connection: HTTPConnection, lease: Lease) -> Iterator[None]:
+    """Add the lease to the request's state, and warn if a handler's thread may outlive it."""
+    connection.scope[_STATE_KEY].tasks[lease] = asyncio.current_task()
+    try:
+        yield
+    except asyncio.CancelledError:
+        # Unlike `Task.cancel`, a cancelled AnyIO scope waits for the thread.
+        has_waited = anyio.current_effective_deadline() == -math.inf
+        if lease.is_held and not has_waited and not _is_async(connection.scope["endpoint"]):
+            _log.warning(
+                "A request that holds lock %r was cancelled. If its `def` handler is running, it "
+                "continues without the lock. Use an `async def` handler with run_in_thread().",
+                lease.name,
+                extra={"lock_name": lease.name},
+            )
+        raise
 
 
 async def _release_after_response(lease: Lease) -> None:
@@ -340,6 +420,8 @@ def _make_lease_dependency(
         _name: Annotated[str, Depends(name_dependency)],
         _client: Annotated[LockClient, Depends(client_dependency)],
     ) -> Lock:
+        if _STATE_KEY not in _connection.scope:
+            raise RuntimeError(_NOT_INSTALLED_MESSAGE)
         try:
             _client._validate_name(_name)  # noqa: SLF001
         except ValueError as error:
@@ -353,9 +435,12 @@ def _make_lease_dependency(
             lock_options.setdefault("on_lost", "raise")
         return _client.lock(LiteralName(_name), **lock_options)
 
-    async def hold_for_handler(_lock: Annotated[Lock, Depends(get_lock)]) -> AsyncIterator[Lease]:
+    async def hold_for_handler(
+        _connection: HTTPConnection, _lock: Annotated[Lock, Depends(get_lock)]
+    ) -> AsyncIterator[Lease]:
         async with _lock as lease:
-            yield lease
+            with _track_handler(_connection, lease):
+                yield lease
 
     if scope == "function":
         return Depends(hold_for_handler, scope="function")
@@ -369,10 +454,8 @@ def _hold_for_request(get_lock: Callable[..., Any], *, cancel_on_loss: bool) -> 
         _connection: HTTPConnection, _lock: Annotated[Lock, Depends(get_lock)]
     ) -> AsyncIterator[Lease]:
         """Acquire the lock, and stop the response and its background tasks if it is lost."""
-        if _RELEASES_KEY not in _connection.scope:
-            raise RuntimeError(_NOT_INSTALLED_MESSAGE)
         lease = await _lock.acquire()
-        _connection.scope[_RELEASES_KEY].push_async_callback(_release_after_response, lease)
+        _connection.scope[_STATE_KEY].releases.push_async_callback(_release_after_response, lease)
         # The body of an `async def` handler may start a task that waits for the request to end. For
         # such a handler, waiting for this lock counts as a deadlock only after it has returned.
         if not inspect.iscoroutinefunction(_connection.scope["endpoint"]):
@@ -381,12 +464,13 @@ def _hold_for_request(get_lock: Callable[..., Any], *, cancel_on_loss: bool) -> 
             yield lease
 
     async def confirm_lease(
-        _lease: Annotated[Lease, Depends(hold_lock, scope="request")],
+        _connection: HTTPConnection, _lease: Annotated[Lease, Depends(hold_lock, scope="request")]
     ) -> AsyncIterator[Lease]:
         """Report a lost lease when the handler returns, before the response and the commit."""
         try:
             async with InnerBlock(_lease):
-                yield _lease
+                with _track_handler(_connection, _lease):
+                    yield _lease
                 # The shortest extension finds a loss that the watchdog has not seen yet. If the
                 # server does not answer, the lease is still valid until its deadline.
                 if _lease.is_held:

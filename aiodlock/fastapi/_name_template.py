@@ -3,22 +3,16 @@
 # Do not add `from __future__ import annotations` to this module. FastAPI needs the annotations of
 # `PathNameTemplate.__call__` as real types, not as strings.
 
-import contextlib
-import functools
 import inspect
 import string
-from collections.abc import Callable, Iterator
-from typing import Annotated, Any, get_args, get_origin
+from collections.abc import Iterator
+from typing import Any
 
-from fastapi import params
 from fastapi.exceptions import RequestValidationError, WebSocketRequestValidationError
 from fastapi.requests import HTTPConnection
-from pydantic import TypeAdapter, ValidationError
-from pydantic.fields import FieldInfo
 
 from .._core.validation import validate_name
 from .._recipes.decorators import NameTemplate
-from .._recipes.signatures import get_signature
 
 
 class PathNameTemplate:
@@ -61,50 +55,21 @@ def _convert_route_param(connection: HTTPConnection, name: str) -> object:
 
     This ensures, for example, that "042" and "42" produce the same lock name for an `int`.
     """
-    try:
-        adapter = _get_type_adapter(connection.scope["endpoint"], name)
-        return adapter.validate_python(connection.path_params[name])
-    except ValidationError as error:
-        problems = [
-            {**problem, "loc": ("path", name, *problem["loc"])}
-            for problem in error.errors(include_url=False)
-        ]
-        raise make_validation_error(connection, problems) from error
+    route = connection.scope["route"]
+    # Newer FastAPI versions keep the prefix and dependencies of `include_router()` apart from the
+    # route, in this object.
+    included = connection.scope.get("fastapi", {}).get("effective_route_context")
+    dependant = (included if included and included.original_route is route else route).dependant
+    value = connection.path_params[name]
+    if field := next((x for x in _find_path_fields(dependant) if x.alias == name), None):
+        value, problems = field.validate(value, loc=("path", name))
+        if problems:
+            raise make_validation_error(connection, problems)
+    return value
 
 
-@functools.lru_cache(maxsize=1024)
-def _get_type_adapter(endpoint: Callable[..., Any], name: str) -> TypeAdapter[Any]:
-    return TypeAdapter(next(_find_param_types(endpoint, name), Any))
-
-
-def _find_param_types(function: Callable[..., Any], name: str) -> Iterator[Any]:
-    """Yield the types that `function` and its dependencies declare for the parameter `name`."""
-    dependencies = []
-    for parameter in get_signature(function).parameters.values():
-        hint = _resolve_annotation(parameter.annotation, function)
-        base, *metadata = get_args(hint) if get_origin(hint) is Annotated else (hint,)
-        markers = (*metadata, parameter.default)
-        field_infos = [marker for marker in markers if isinstance(marker, FieldInfo)]
-        depends = [marker for marker in markers if isinstance(marker, params.Depends)]
-        if depends:
-            dependencies.append(depends[-1].dependency or base)
-        elif name == next((info.alias for info in field_infos if info.alias), parameter.name):
-            yield functools.reduce(
-                lambda inner, annotation: Annotated[inner, annotation],
-                (annotation for annotation in metadata if not isinstance(annotation, FieldInfo)),
-                Any if base is parameter.empty else base,
-            )
-    for dependency in dependencies:
-        yield from _find_param_types(dependency, name)
-
-
-def _resolve_annotation(hint: Any, function: Callable[..., Any]) -> Any:
-    """Return the type that an annotation refers to.
-
-    A string annotation cannot be evaluated if it uses a name that is imported only under
-    `TYPE_CHECKING`. FastAPI allows such annotations, so return the string unchanged in that case.
-    """
-    if isinstance(hint, str):
-        with contextlib.suppress(NameError):
-            hint = eval(hint, getattr(inspect.unwrap(function), "__globals__", {}))
-    return getattr(hint, "__value__", hint)  # Unwrap an alias defined by a `type` statement.
+def _find_path_fields(dependant: Any) -> Iterator[Any]:
+    """Yield the path parameters of a function, of its parameters, and of `dependencies=[...]`."""
+    yield from dependant.path_params
+    for dependency in sorted(dependant.dependencies, key=lambda x: x.name is None):
+        yield from _find_path_fields(dependency)
