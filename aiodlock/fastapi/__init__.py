@@ -53,6 +53,7 @@ _log = logging.getLogger("aiodlock")
 
 _STATE_KEY: Final = "aiodlock.request"  # Where the ASGI scope stores the `_RequestState`.
 _NOT_INSTALLED_MESSAGE: Final = "Call aiodlock.fastapi.install(app, locks) for this app first"
+_STALL_REASON: Final = "its client has gone or stopped reading, and a send blocked for a whole TTL"
 
 if "scope" not in inspect.signature(Depends).parameters:
     raise ImportError(
@@ -259,10 +260,7 @@ class _RequestState:
         except TimeoutError:
             if not timeout.expired():
                 raise
-            self.stall_message = (
-                f"Aborting a request that holds lock {lease.name!r}: its client has disconnected "
-                f"or is not reading, and a send has blocked for the lock's TTL ({lease.ttl:g} s)"
-            )
+            self.stall_message = f"Aborted a request that holds {lease.name!r}: {_STALL_REASON}"
             _log.warning("%s", self.stall_message, extra={"lock_name": lease.name})
             # The error does not end the request if it is caught, or if the sender is another task,
             # as in a WebSocket broadcast. Leave time for a rollback, and then cancel the request.
@@ -311,12 +309,8 @@ def _track_handler(connection: HTTPConnection, lease: Lease) -> Iterator[None]:
         # Unlike `Task.cancel`, a cancelled AnyIO scope waits for the thread.
         has_waited = anyio.current_effective_deadline() == -math.inf
         if lease.is_held and not has_waited and not _is_async(connection.scope["endpoint"]):
-            _log.warning(
-                "A request that holds lock %r was cancelled. If its `def` handler is running, it "
-                "continues without the lock. Use an `async def` handler with run_in_thread().",
-                lease.name,
-                extra={"lock_name": lease.name},
-            )
+            message = "Request cancelled: if its `def` handler is running, it no longer has lock %r"
+            _log.warning(message, lease.name, extra={"lock_name": lease.name})
         raise
 
 

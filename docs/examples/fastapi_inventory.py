@@ -10,8 +10,10 @@ Usage:
 """
 
 import contextlib
+import hashlib
 import json
 import os
+import secrets
 import socket
 import subprocess
 import sys
@@ -23,7 +25,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Annotated
 
-from fastapi import Depends, FastAPI, HTTPException
+from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException
+from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
+from sqlalchemy import select
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
@@ -47,6 +51,27 @@ class Item(Base):
     stock: Mapped[int]
 
 
+class Customer(Base):
+    """A customer, who authenticates with an API token."""
+
+    __tablename__ = "customer"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    token_hash: Mapped[str] = mapped_column(unique=True)
+
+
+class Receipt(Base):
+    """The record of one purchase."""
+
+    __tablename__ = "receipt"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    customer_id: Mapped[int]
+    item_id: Mapped[int]
+
+
+def hash_token(token: str) -> str:
+    return hashlib.sha256(token.encode()).hexdigest()
+
+
 @contextlib.asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     async with locks:
@@ -55,6 +80,7 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
             await session.run_sync(lambda s: Base.metadata.create_all(s.connection()))
             if await session.get(Item, 1) is None:
                 session.add(Item(id=1, stock=5))
+                session.add(Customer(id=1, token_hash=hash_token(os.environ["API_TOKEN"])))
         yield
     await engine.dispose()
 
@@ -65,8 +91,28 @@ async def get_session() -> AsyncIterator[AsyncSession]:
         await session.commit()  # 4. Commit. Only then is the lock released (5).
 
 
-# With scope="function", the session commits before the response reports success.
-Session = Annotated[AsyncSession, Depends(get_session, scope="function")]
+# Declared before Locked, this commits after the lease is checked and before the response.
+transaction = Depends(get_session, scope="function")
+Session = Annotated[AsyncSession, transaction]
+
+
+async def authenticate(
+    bearer: Annotated[HTTPAuthorizationCredentials, Depends(HTTPBearer())],
+) -> int:
+    """Return the ID of the customer who sent the request."""
+    query = select(Customer.id).where(Customer.token_hash == hash_token(bearer.credentials))
+    # The request's own session would keep its connection while the request waits for the lock.
+    async with AsyncSession(engine) as session:
+        customer_id = await session.scalar(query)
+    if customer_id is None:
+        raise HTTPException(401, "Invalid token", headers={"WWW-Authenticate": "Bearer"})
+    return customer_id
+
+
+async def write_receipt(customer_id: int, item_id: int) -> None:
+    async with AsyncSession(engine) as session, session.begin():
+        session.add(Receipt(customer_id=customer_id, item_id=item_id))
+
 
 app = FastAPI(lifespan=lifespan)
 install(app, locks)
@@ -74,13 +120,23 @@ install(app, locks)
 
 @app.post(
     "/items/{item_id}/buy",
-    dependencies=[Locked("item:{item_id}", wait_timeout=30)],  # 1. Acquire.
+    dependencies=[
+        Depends(authenticate),
+        transaction,
+        Locked("item:{item_id}", wait_timeout=30),  # 1. Acquire.
+    ],
 )
-async def buy(item_id: int, session: Session) -> dict[str, int]:
+async def buy(
+    item_id: int,
+    customer_id: Annotated[int, Depends(authenticate)],
+    session: Session,
+    background: BackgroundTasks,
+) -> dict[str, int]:
     item = await session.get(Item, item_id)  # 2. Read.
     if item is None or item.stock == 0:
         raise HTTPException(410, "Sold out")
     item.stock -= 1  # 3. Write.
+    background.add_task(write_receipt, customer_id, item_id)
     return {"process": os.getpid(), "stock": item.stock}
 
 
@@ -106,6 +162,7 @@ def start_instance(env: dict[str, str]) -> tuple[subprocess.Popen[bytes], int]:
 def post_purchase(port: int) -> dict[str, int] | None:
     """Return the response, or None if the item is sold out."""
     request = urllib.request.Request(f"http://127.0.0.1:{port}/items/1/buy", method="POST")
+    request.add_header("Authorization", f"Bearer {os.environ['API_TOKEN']}")
     try:
         with urllib.request.urlopen(request, timeout=60) as response:
             return dict(json.load(response))
@@ -117,6 +174,7 @@ def post_purchase(port: int) -> dict[str, int] | None:
 
 
 def main() -> None:
+    os.environ["API_TOKEN"] = secrets.token_urlsafe()
     with contextlib.ExitStack() as stack:
         url = os.environ.get("AIODLOCK_URL") or stack.enter_context(lock_server()).url
         directory = stack.enter_context(tempfile.TemporaryDirectory())

@@ -8,6 +8,9 @@ from typing import Any
 
 import pytest
 from fastapi.testclient import TestClient
+from redis import Redis
+from sqlalchemy import event
+from sqlalchemy.exc import OperationalError
 
 from aiodlock import LockClient
 from aiodlock.testing import LockServer
@@ -30,21 +33,49 @@ async def test_try_lock_example_gives_up_while_lock_is_held(server: LockServer) 
         assert await check_output("-c", source) == ["The report is already being built"]
 
 
-@pytest.mark.parametrize(
-    ("page", "heading"),
-    [("README.md", "### Lock a FastAPI route"), ("README.zh-CN.md", "### 给 FastAPI 接口加锁")],
-    ids=["English", "Chinese"],
+@pytest.fixture(
+    params=[
+        ("README.md", "### Lock a FastAPI route"),
+        ("README.zh-CN.md", "### 给 FastAPI 接口加锁"),
+        ("docs/integrations/fastapi.md", "# FastAPI"),
+    ],
+    ids=["English", "Chinese", "guide"],
 )
-def test_fastapi_example_sells_exactly_its_stock(
-    server: LockServer, tmp_path: Path, page: str, heading: str
-) -> None:
-    (source,) = extract_code_blocks(f"../{page}", heading)
+def shop(request: pytest.FixtureRequest, server: LockServer, tmp_path: Path) -> dict[str, Any]:
+    """Run the FastAPI example, and return its variables."""
+    page, heading = request.param
+    text = (ROOT / page).read_text("utf-8").partition(f"{heading}\n")[2]
+    source = text.partition("```python\n")[2].partition("```")[0]
     source = source.replace(DOCS_REDIS_URL, server.url).replace("shop.db", f"{tmp_path}/shop.db")
     namespace: dict[str, Any] = {"__name__": "__main__"}
     exec(compile(source, page, "exec", dont_inherit=True), namespace)
-    with TestClient(namespace["app"]) as client, ThreadPoolExecutor(5) as pool:
+    return namespace
+
+
+def test_fastapi_example_sells_exactly_its_stock(shop: dict[str, Any]) -> None:
+    with TestClient(shop["app"]) as client, ThreadPoolExecutor(5) as pool:
         statuses = [response.status_code for response in pool.map(client.post, [BUY_PATH] * 5)]
     assert sorted(statuses) == [200, 200, 200, 410, 410]
+
+
+@pytest.mark.parametrize(
+    ("event_name", "status"), [("before_cursor_execute", 409), ("commit", 500)]
+)
+def test_fastapi_example_sells_nothing_if_its_lock_is_lost_or_its_commit_fails(
+    shop: dict[str, Any], server: LockServer, event_name: str, status: int
+) -> None:
+    def fail(*_: object) -> None:
+        if event_name == "commit":
+            raise OperationalError("COMMIT", None, OSError("disk full"))
+        with Redis.from_url(server.url) as admin:
+            admin.delete("aiodlock:{item:1}")
+
+    with TestClient(shop["app"], raise_server_exceptions=False) as client:
+        event.listen(shop["engine"].sync_engine, event_name, fail)
+        assert client.post(BUY_PATH).status_code == status
+        event.remove(shop["engine"].sync_engine, event_name, fail)
+        if status == 409:
+            assert client.post(BUY_PATH).json() == {"stock": 2}
 
 
 @pytest.mark.parametrize("name", ["README.md", "README.zh-CN.md"])

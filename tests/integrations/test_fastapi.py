@@ -14,6 +14,7 @@ import logging
 import pathlib
 import re
 import sys
+import threading
 import time
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -53,7 +54,7 @@ from tests.integrations.fastapi_apps import (
     serve_app,
 )
 from tests.support.internals import make_still_queued_error
-from tests.support.polling import wait_until
+from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
 from tests.support.redis.keys import leftover_keys
 from tests.support.servers import redis as redis_servers
 
@@ -259,6 +260,68 @@ async def test_router_lock_applies_to_its_routes(app: FastAPI, redis: Redis) -> 
     app.include_router(router)
     async with asgi_client(app) as client:
         assert (await client.get("/tenants/7/keys")).json() == ["aiodlock:{tenant:7}"]
+
+
+def _get_uuid(id: uuid.UUID) -> None: ...
+
+
+@pytest.mark.parametrize("place", ["route", "router", "include_router", "outer router", "app"])
+@pytest.mark.parametrize("kind", ["http", "websocket"])
+def test_name_template_uses_a_type_that_only_a_listed_dependency_declares(
+    server: LockServer, place: str, kind: str
+) -> None:
+    def at(here: str) -> dict[str, Any]:
+        return {"dependencies": [Depends(_get_uuid)] if here == place else []}
+
+    async def send_name(
+        websocket: fastapi.WebSocket, lease: Annotated[Lease, Locked("n:{id}")]
+    ) -> None:
+        await websocket.accept()
+        await websocket.send_json(lease.name)
+
+    locks = LockClient.from_url(server.url)
+    app = FastAPI(lifespan=create_app(locks).router.lifespan_context, **at("app"))
+    install(app, locks)
+    router, outer = fastapi.APIRouter(**at("router")), fastapi.APIRouter(**at("outer router"))
+    router.get("/http", **at("route"))(make_echo_handler("n:{id}"))
+    router.websocket("/websocket", **at("route"))(send_name)
+    outer.include_router(router, prefix="/{id}", **at("include_router"))
+    app.include_router(outer)
+    with TestClient(app) as client:
+        if kind == "http":
+            name = client.get(f"/{SAMPLE_UUID}/http").json()
+        else:
+            with client.websocket_connect(f"/{SAMPLE_UUID}/websocket") as websocket:
+                name = websocket.receive_json()
+    assert name == f"n:{SAMPLE_UUID.lower()}"
+
+
+async def test_name_template_prefers_the_handlers_types_in_an_app_under_a_prefix(
+    app: FastAPI, locks: LockClient
+) -> None:
+    def untyped(invoice_id: Any) -> None: ...
+
+    router, outer = fastapi.APIRouter(dependencies=[Depends(untyped)]), create_app(locks)
+    name = "n:{tenant}:{invoice_id}"
+    by_function = Annotated[int, Depends(_get_invoice_id)]
+    router.get("/{invoice_id}")(make_echo_handler(name, tenant=int, by_function=by_function))
+    app.include_router(router, prefix="/tenants/{tenant}")
+    outer.mount("/v1", app)
+    async with asgi_client(outer) as client:
+        assert (await client.get("/v1/tenants/07/042")).json() == "n:7:42"
+
+
+class Order:
+    def __init__(self, id: "uuid.UUID") -> None: ...
+
+
+@pytest.mark.skipif(
+    fastapi.__version__.startswith("0.121."), reason="this FastAPI cannot resolve them either"
+)
+async def test_name_template_resolves_string_annotations_of_a_class(app: FastAPI) -> None:
+    app.get("/{id}")(make_echo_handler("n:{id}", order=Annotated[Order, Depends()]))
+    async with asgi_client(app) as client:
+        assert (await client.get(f"/{SAMPLE_UUID}")).json() == f"n:{SAMPLE_UUID.lower()}"
 
 
 async def test_unknown_template_field_raises_on_first_request(app: FastAPI, redis: Redis) -> None:
@@ -853,6 +916,46 @@ async def test_sync_handler_runs_to_completion_after_lease_loss(
     may_finish.set()
     assert (await request).status_code == 409
     assert seen == ["begun", "ended", "session closed"]
+
+
+@pytest.mark.parametrize("scope", ["request", "function"])
+@pytest.mark.parametrize(
+    ("kind", "how"), [("def", "native"), ("def", "anyio"), ("async def", "native")]
+)
+async def test_cancellation_that_leaves_a_handler_without_its_lock_is_logged(
+    app: FastAPI,
+    redis: Redis,
+    caplog: pytest.LogCaptureFixture,
+    scope: Literal["function", "request"],
+    kind: str,
+    how: str,
+) -> None:
+    """A cancelled AnyIO scope waits for the thread, which therefore keeps its lock."""
+    started, may_finish, give_up = threading.Event(), threading.Event(), asyncio.Event()
+
+    def blocking() -> None:
+        started.set()
+        may_finish.wait(HANG_TIMEOUT_S)
+
+    async def handler() -> None:
+        started.set()
+        await wait_for_cancellation()
+
+    app.get("/", dependencies=[Locked("a", scope=scope)])(blocking if kind == "def" else handler)
+    app.add_middleware(fastapi_apps.CancellingMiddleware, cancel_event=give_up, mode=how)
+    async with asgi_client(app) as client:
+        request = asyncio.create_task(client.get("/"))
+        await wait_until(started.is_set)
+        give_up.set()
+        if how == "anyio":
+            assert await redis.exists("aiodlock:{a}")
+        else:
+            await asyncio.wait([request])
+        may_finish.set()
+        await request
+    assert await leftover_keys(redis) == []
+    warning = "Request cancelled: if its `def` handler is running, it no longer has lock 'a'"
+    assert caplog.messages == ([warning] if (kind, how) == ("def", "native") else [])
 
 
 # TestClient and WebSockets.

@@ -1,9 +1,11 @@
-"""An inventory service on two Uvicorn workers, Redis and PostgreSQL never oversells."""
+"""An inventory service on Uvicorn, Redis and PostgreSQL neither oversells nor stalls."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+from collections import Counter
+from pathlib import Path
 
 import aiohttp
 import pytest
@@ -11,9 +13,9 @@ from redis.asyncio import Redis
 
 from aiodlock.testing import LockServer
 from tests.support.polling import wait_until
-from tests.support.processes.base import PythonProcess
+from tests.support.processes.base import ROOT, PythonProcess
 from tests.support.redis.keys import leftover_keys
-from tests.support.servers.sql import PostgresDatabase
+from tests.support.servers.sql import PostgresDatabase, to_sqlalchemy_url
 
 pytestmark = pytest.mark.deep
 
@@ -65,3 +67,56 @@ async def test_concurrent_purchases_sell_exactly_the_stock(
         assert {route: await sell(route) for route in routes} == dict.fromkeys(routes, (STOCK, 0))
         assert len(pids) == 2
         assert (await sell("async/unlocked"))[0] > STOCK  # The negative control.
+
+
+# The control authenticates in the request's session, and reports an exhausted pool sooner.
+CONTROL_CHANGES = {
+    "Depends(HTTPBearer())],": "Depends(HTTPBearer())], session: Session,",
+    "async with AsyncSession(engine) as session:\n        customer_id =": "customer_id =",
+    'shop.db"))': 'shop.db"), pool_timeout=3)',
+}
+
+
+@pytest.mark.parametrize("variant", ["example", "control"])
+async def test_authenticated_purchases_exhaust_the_pool_only_if_waiters_hold_connections(
+    server: LockServer, postgres: LockServer, tmp_path: Path, variant: str
+) -> None:
+    async def buy(token: str = "secret") -> int:
+        headers = {"Authorization": f"Bearer {token}"}
+        async with http.post(f"{address}/items/1/buy", headers=headers) as response:
+            return response.status
+
+    async def has_all_receipts() -> bool:
+        return bool(await database.fetchval("SELECT count(*) FROM receipt") == STOCK)
+
+    source = (ROOT / "docs/examples/fastapi_inventory.py").read_text()
+    for old, new in CONTROL_CHANGES.items() if variant == "control" else ():
+        assert source.count(old) == 1
+        source = source.replace(old, new)
+    (tmp_path / "shop.py").write_text(source)
+    async with PostgresDatabase(postgres.url).admin() as admin:
+        await admin.execute(f"CREATE DATABASE {variant}")
+    url = f"{postgres.url.rpartition('/')[0]}/{variant}"
+    command = ("-m", "uvicorn", "shop:app", "--port", "0", "--no-access-log")
+    env = {
+        "AIODLOCK_URL": server.url,
+        "DATABASE_URL": to_sqlalchemy_url(url),
+        "API_TOKEN": "secret",
+    }
+    async with (
+        PostgresDatabase(url).admin() as database,
+        PythonProcess(*command, cwd=tmp_path, env=env) as uvicorn,
+        aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as http,
+    ):
+        address = (await uvicorn.expect_line("running on")).partition("running on ")[2].split()[0]
+        await database.execute("UPDATE item SET stock = $1", STOCK)
+        assert await buy("wrong") == 401
+        purchases = [asyncio.create_task(buy()) for _ in range(100)]
+        if variant == "control":
+            await uvicorn.expect_line("QueuePool limit of size 5 overflow 10 reached")
+            uvicorn.kill()
+            await asyncio.gather(*purchases, return_exceptions=True)
+        else:
+            assert Counter(await asyncio.gather(*purchases)) == {200: STOCK, 410: 100 - STOCK}
+            assert await database.fetchval("SELECT stock FROM item") == 0
+            await wait_until(has_all_receipts)

@@ -15,6 +15,7 @@ from fastapi.exceptions import DependencyScopeError
 from fastapi.testclient import TestClient
 from redis import Redis as BlockingRedis
 from redis.asyncio import Redis
+from starlette.middleware.errors import ServerErrorMiddleware
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
@@ -114,8 +115,11 @@ async def test_lock_covers_a_commit_in_http_middleware(app: FastAPI, counter: Co
     assert counter.value == 10
 
 
-async def test_lock_covers_a_commit_in_asgi_middleware_that_is_added_before_install(
-    locks: LockClient, counter: Counter
+@pytest.mark.parametrize(
+    "steps", ["add install", "install add", "install add install", "add install mount"]
+)
+async def test_lock_covers_a_commit_in_asgi_middleware(
+    locks: LockClient, counter: Counter, steps: str
 ) -> None:
     def commit_middleware(inner: ASGIApp) -> ASGIApp:
         async def call(scope: Scope, receive: Receive, send: Send) -> None:
@@ -125,16 +129,63 @@ async def test_lock_covers_a_commit_in_asgi_middleware_that_is_added_before_inst
 
         return call
 
-    app = FastAPI()
-    app.add_middleware(commit_middleware)
-    install(app, locks)
+    app = routes = FastAPI()
+    for step in steps.split():
+        if step == "add":
+            app.add_middleware(commit_middleware)
+        elif step == "install":
+            install(app, locks)
+        else:
+            routes = create_app(locks)
+            app.mount("/", routes)
 
-    @app.post("/", dependencies=[Locked("item")])
+    @routes.post("/", dependencies=[Locked("item")])
     async def increment(request: Request) -> None:
         request.scope["value"] = counter.value + 1
 
     assert await post_concurrently(app, 10) == [200] * 10
     assert counter.value == 10
+
+
+@pytest.mark.parametrize("patience_s", [0, 0.005], ids=["before the route", "during the route"])
+async def test_lock_covers_a_route_that_a_middleware_leaves_running(
+    app: FastAPI, redis: Redis, counter: Counter, patience_s: float
+) -> None:
+    tasks = list[asyncio.Future[None]]()
+
+    def detach(inner: ASGIApp) -> ASGIApp:
+        async def discard(message: object) -> None: ...
+
+        async def call(scope: Scope, receive: Receive, send: Send) -> None:
+            tasks.append(asyncio.ensure_future(inner(scope, receive, discard)))
+            if patience_s:
+                await asyncio.sleep(patience_s)
+            await Response(status_code=202)(scope, receive, send)
+
+        return call
+
+    app.add_middleware(detach)
+    app.post("/", dependencies=[Locked("item")])(counter.increment)
+    assert await post_concurrently(app, 5) == [202] * 5
+    await asyncio.gather(*tasks)
+    assert counter.value == 5
+    assert await leftover_keys(redis) == []
+
+
+async def test_request_runs_in_the_callers_task_and_context(app: FastAPI) -> None:
+    task = contextvars.ContextVar[object]("task")
+
+    @app.post("/", dependencies=[Locked("item")])
+    async def handler() -> None:
+        task.set(asyncio.current_task())
+
+    async with asgi_client(app) as client:
+        await client.post("/")
+    assert task.get() is asyncio.current_task()
+
+
+def test_middleware_stack_starts_with_the_class_that_opentelemetry_expects(app: FastAPI) -> None:
+    assert isinstance(app.build_middleware_stack(), ServerErrorMiddleware)
 
 
 def test_session_cannot_depend_on_a_lease_that_ends_before_it(app: FastAPI) -> None:

@@ -34,6 +34,7 @@ from tests.integrations.fastapi_apps import asgi_client, create_app
 from tests.support.cli_runner import CliRunner
 from tests.support.internals import _clock, _keys
 from tests.support.processes.base import run_python
+from tests.support.proxy import ChaosProxy
 from tests.support.servers.quorum import QuorumNodes
 from tests.support.servers.redis import MINIMAL_PERMISSIONS, SERVICE, create_acl_user
 from tests.support.timing import approx_s, assert_elapsed
@@ -202,10 +203,9 @@ def test_blocking_client_uses_plain_keys(server: LockServer) -> None:
 @pytest.mark.parametrize(
     ("options", "delay_s"),
     [
-        ({}, 2.0),
-        ({"ttl": 3}, 1.0),
-        ({"ttl": 0.1}, 1 / 3),
-        ({"retry": Backoff(initial=0.1, maximum=0.1, jitter=0)}, 0.1),
+        ({}, 0.1),
+        ({"ttl": 0.1}, 0.1),
+        ({"retry": Backoff(initial=0.5, maximum=0.5, jitter=0)}, 0.5),
     ],
 )
 async def test_waiter_notices_a_foreign_release_at_its_next_poll(
@@ -226,6 +226,32 @@ async def test_waiter_notices_a_foreign_release_at_its_next_poll(
     released_at = time.monotonic()
     async with await waiting:
         assert time.monotonic() - released_at == approx_s(delay_s)
+
+
+@pytest.mark.usefixtures("no_jitter")
+@pytest.mark.parametrize(("holder", "first_waiter_polls"), [("redis-py", 40), ("aiodlock", 2)])
+async def test_only_the_first_waiter_behind_a_foreign_lock_polls_quickly(
+    make_client: MakeClient,
+    plain: LockClient,
+    proxy: ChaosProxy,
+    redis: Redis,
+    holder: str,
+    first_waiter_polls: int,
+) -> None:
+    waiters = make_client(proxy.url, plain_keys=True)
+
+    async def wait() -> None:
+        async with waiters.lock("a"):
+            pass
+
+    lock: Any = redis.lock("a", timeout=30) if holder == "redis-py" else plain.lock("a")
+    async with asyncio.TaskGroup() as tasks, lock:
+        for _ in range(11):
+            tasks.create_task(wait())
+        await asyncio.sleep(3)
+        proxy.requests.clear()
+        await asyncio.sleep(4)
+        assert proxy.requests["EVALSHA"] == pytest.approx(first_waiter_polls + 10 * 2, abs=1)
 
 
 async def test_waiter_acquires_when_a_foreign_lock_expires(plain: LockClient, redis: Redis) -> None:
