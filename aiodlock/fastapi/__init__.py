@@ -36,6 +36,7 @@ from .._core.errors import (
     LeaseLostError,
     LockError,
     LockTimeoutError,
+    LostReason,
     PermissionDeniedError,
     ServerUnreachableError,
 )
@@ -455,7 +456,12 @@ def _hold_for_request(get_lock: Callable[..., Any], *, cancel_on_loss: bool) -> 
         if not inspect.iscoroutinefunction(_connection.scope["endpoint"]):
             request_leases.set((*request_leases.get(), get_controller(lease)))
         async with InnerBlock(lease):
-            yield lease
+            try:
+                yield lease
+            finally:
+                # A closing client waits for this block, but not for the middleware.
+                if get_controller(lease).lost_reason is LostReason.CLOSED:
+                    await get_controller(lease).release_on_exit()
 
     async def confirm_lease(
         _connection: HTTPConnection, _lease: Annotated[Lease, Depends(hold_lock, scope="request")]

@@ -10,7 +10,6 @@ import pytest
 from fastapi.testclient import TestClient
 from redis import Redis
 from sqlalchemy import event
-from sqlalchemy.exc import OperationalError
 
 from aiodlock import LockClient
 from aiodlock.testing import LockServer
@@ -58,24 +57,23 @@ def test_fastapi_example_sells_exactly_its_stock(shop: dict[str, Any]) -> None:
     assert sorted(statuses) == [200, 200, 200, 410, 410]
 
 
-@pytest.mark.parametrize(
-    ("event_name", "status"), [("before_cursor_execute", 409), ("commit", 500)]
-)
-def test_fastapi_example_sells_nothing_if_its_lock_is_lost_or_its_commit_fails(
-    shop: dict[str, Any], server: LockServer, event_name: str, status: int
+@pytest.mark.parametrize(("fault", "status"), [("lock deleted", 409), ("commit fails", 500)])
+def test_fastapi_example_sells_nothing_after_a_fault(
+    shop: dict[str, Any], server: LockServer, fault: str, status: int
 ) -> None:
-    def fail(*_: object) -> None:
-        if event_name == "commit":
-            raise OperationalError("COMMIT", None, OSError("disk full"))
-        with Redis.from_url(server.url) as admin:
-            admin.delete("aiodlock:{item:1}")
+    def inject(statement: str, **_: object) -> None:
+        if fault == "lock deleted" and statement.startswith("SELECT"):
+            with Redis.from_url(server.url) as admin:
+                admin.delete("aiodlock:{item:1}")
+        elif fault == "commit fails" and statement.startswith("UPDATE"):  # The commit flushes it.
+            raise OSError("disk full")
 
+    listener = shop["engine"].sync_engine, "before_cursor_execute", inject
     with TestClient(shop["app"], raise_server_exceptions=False) as client:
-        event.listen(shop["engine"].sync_engine, event_name, fail)
+        event.listen(*listener, named=True)
         assert client.post(BUY_PATH).status_code == status
-        event.remove(shop["engine"].sync_engine, event_name, fail)
-        if status == 409:
-            assert client.post(BUY_PATH).json() == {"stock": 2}
+        event.remove(*listener)
+        assert client.post(BUY_PATH).json() == {"stock": 2}
 
 
 @pytest.mark.parametrize("name", ["README.md", "README.zh-CN.md"])

@@ -13,6 +13,7 @@ from tests.conftest import MakeClient
 from tests.integrations.fastapi_apps import (
     INVOICE_42_KEY,
     GatedHandler,
+    PassThroughMiddleware,
     asgi_client,
     create_app,
     make_invoice_app,
@@ -65,6 +66,21 @@ async def test_watchdog_extends_the_lease_of_a_request_and_cancels_it_on_loss(
         async with asyncio.timeout(1.105):  # A third of the TTL, plus jitter and a round trip.
             assert (await request).status_code == 409
     assert work.cancelled == ["invoice:42"]
+
+
+async def test_closing_the_client_releases_the_lock_of_a_running_request(
+    make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture
+) -> None:
+    locks, work = make_client(), GatedHandler()
+    app = make_invoice_app(locks, work)
+    app.add_middleware(PassThroughMiddleware)
+    async with asgi_client(app) as client:
+        request = asyncio.create_task(client.get("/invoices/42"))
+        await wait_until(lambda: work.started)
+        await locks.aclose()
+        assert (await request).status_code == 409
+    assert not await redis.exists(INVOICE_42_KEY)
+    assert caplog.messages == []
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
