@@ -255,8 +255,9 @@ class _RequestState:
         lease = min((x for x in self.tasks if x.is_held), key=lambda x: x.ttl, default=None)
         if lease is None:
             return await send(message)
+        timeout = asyncio.timeout(lease.ttl)
         try:
-            async with asyncio.timeout(lease.ttl) as timeout:
+            async with timeout:
                 await send(message)
         except TimeoutError:
             if not timeout.expired():
