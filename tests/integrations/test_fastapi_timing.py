@@ -4,7 +4,9 @@ import asyncio
 import time
 
 import pytest
+from fastapi import Request, Response
 from redis.asyncio import Redis
+from starlette.middleware.base import RequestResponseEndpoint
 from starlette.types import Message
 
 from aiodlock import LockClient
@@ -13,7 +15,6 @@ from tests.conftest import MakeClient
 from tests.integrations.fastapi_apps import (
     INVOICE_42_KEY,
     GatedHandler,
-    PassThroughMiddleware,
     asgi_client,
     create_app,
     make_invoice_app,
@@ -73,7 +74,13 @@ async def test_closing_the_client_releases_the_lock_of_a_running_request(
 ) -> None:
     locks, work = make_client(), GatedHandler()
     app = make_invoice_app(locks, work)
-    app.add_middleware(PassThroughMiddleware)
+
+    @app.middleware("http")
+    async def linger(request: Request, call_next: RequestResponseEndpoint) -> Response:
+        response = await call_next(request)
+        await asyncio.sleep(1)
+        return response
+
     async with asgi_client(app) as client:
         request = asyncio.create_task(client.get("/invoices/42"))
         await wait_until(lambda: work.started)
