@@ -73,7 +73,11 @@ async def test_closing_the_client_releases_the_lock_of_a_running_request(
     make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     locks, work = make_client(), GatedHandler()
-    app = make_invoice_app(locks, work)
+    app = create_app(locks)
+
+    @app.get("/invoices/42", dependencies=[Locked("invoice:42")])
+    async def handler() -> None:
+        await work("handler")
 
     @app.middleware("http")
     async def linger(request: Request, call_next: RequestResponseEndpoint) -> Response:
