@@ -197,7 +197,9 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
     If the request is cancelled, the dependency immediately releases the lock or stops waiting for
     it. Some servers cancel a request when its HTTP client disconnects. While the lock is held,
     sending one part of the response or one WebSocket message may block for at most the lock's TTL.
-    After that, the request is aborted with `TimeoutError` and a warning is logged.
+    After that, a warning is logged and the send raises `TimeoutError`, which Starlette turns into
+    `WebSocketDisconnect` for a message. If the request is still running one TTL later, because the
+    error was caught or was raised in another task, the request is cancelled.
 
     Args:
         name: A template for the lock name, or a dependency that returns the lock name. A template

@@ -122,6 +122,37 @@ async def test_handler_that_ignores_the_error_is_cancelled(
     assert caplog.messages == [WARNING]
 
 
+async def test_broadcast_survives_a_recipient_that_has_stopped_reading(
+    app: FastAPI, redis: Redis
+) -> None:
+    members: list[WebSocket] = []
+
+    @app.websocket("/room", dependencies=[Locked("a", ttl=TTL_S)])
+    async def join(websocket: WebSocket) -> None:
+        await websocket.accept()
+        members.append(websocket)
+        try:
+            await websocket.receive_text()
+        finally:
+            members.remove(websocket)
+
+    async def send(message: Message) -> None:
+        await asyncio.sleep(1000 if message["type"] == "websocket.send" else 0)
+
+    incoming = asyncio.Queue[Message]()
+    incoming.put_nowait({"type": "websocket.connect"})
+    scope = {"type": "websocket", "path": "/room", "query_string": b"", "headers": []}
+    request = asyncio.create_task(app(scope, incoming.get, send))
+    await asyncio.sleep(1)
+    started = time.monotonic()
+    with pytest.raises(WebSocketDisconnect):
+        await members[0].send_text("hello")
+    assert elapsed_since(started) == TTL_S
+    await asyncio.wait([request])
+    assert elapsed_since(started) == 2 * TTL_S
+    assert (members, await leftover_keys(redis)) == ([], [])
+
+
 async def test_slow_but_steady_download_keeps_its_lock(
     app: FastAPI, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
