@@ -4,7 +4,9 @@ import asyncio
 import time
 
 import pytest
+from fastapi import Request, Response
 from redis.asyncio import Redis
+from starlette.middleware.base import RequestResponseEndpoint
 from starlette.types import Message
 
 from aiodlock import LockClient
@@ -65,6 +67,31 @@ async def test_watchdog_extends_the_lease_of_a_request_and_cancels_it_on_loss(
         async with asyncio.timeout(1.105):  # A third of the TTL, plus jitter and a round trip.
             assert (await request).status_code == 409
     assert work.cancelled == ["invoice:42"]
+
+
+async def test_closing_the_client_releases_the_lock_of_a_running_request(
+    make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture
+) -> None:
+    locks, work = make_client(), GatedHandler()
+    app = create_app(locks)
+
+    @app.get("/invoices/42", dependencies=[Locked("invoice:42")])
+    async def handler() -> None:
+        await work("handler")
+
+    @app.middleware("http")
+    async def linger(request: Request, call_next: RequestResponseEndpoint) -> Response:
+        response = await call_next(request)
+        await asyncio.sleep(1)
+        return response
+
+    async with asgi_client(app) as client:
+        request = asyncio.create_task(client.get("/invoices/42"))
+        await wait_until(lambda: work.started)
+        await locks.aclose()
+        assert (await request).status_code == 409
+    assert not await redis.exists(INVOICE_42_KEY)
+    assert caplog.messages == []
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
