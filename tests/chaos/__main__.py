@@ -6,6 +6,7 @@ import argparse
 import os
 import platform
 import random
+import subprocess
 import sys
 import traceback
 from pathlib import Path
@@ -16,6 +17,8 @@ from tests.chaos.parallel import start_runs
 from tests.chaos.plans import PLANS
 from tests.chaos.report import format_report, format_summary
 from tests.chaos.runner import PlanResult, RunRequest
+from tests.support.internals import has_known_bugs
+from tests.support.servers.etcd import find_etcd
 
 HOLDS_PER_FAULT = 20
 BASE_TIMEOUT_S, TIMEOUT_PER_FAULT_S = 900.0, 60.0
@@ -49,7 +52,20 @@ def parse_args() -> argparse.Namespace:
         help="number of plans to run at the same time (default: %(default)s)",
     )
     parser.add_argument("--page", type=Path, help="write the table of results to this page")
-    return parser.parse_args()
+    args = parser.parse_args()
+    if args.page and (args.only or args.plan != list(PLANS)):
+        parser.error("--page needs all plans and all faults")
+    if "etcd" in args.plan and has_known_bugs(version := get_etcd_version()):
+        message = f"etcd {version} has known bugs, which can cause violations"
+        if args.page:
+            parser.error(message)
+        print(f"warning: {message}", flush=True)
+    return args
+
+
+def get_etcd_version() -> str:
+    """Return the version of the `etcd` on the PATH, which prints "etcd Version: 3.5.30" first."""
+    return subprocess.check_output([find_etcd(), "--version"], text=True).split()[2]
 
 
 def main() -> int:
@@ -75,7 +91,7 @@ def main() -> int:
     ordered = [results[name] for name in args.plan]
     summary = format_summary(ordered, commit=commit, python=platform.python_version())
     print(f"\n{summary}")
-    if args.page:
+    if args.page and not any(result.missed_goals for result in ordered):
         replace_sections(args.page, {"chaos": summary})
     return int(any(result.problems for result in ordered))
 

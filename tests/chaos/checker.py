@@ -1,7 +1,8 @@
 """Checks the history of a run against the guarantees in docs/concepts/safety.md.
 
 The checks are the same for every backend. Wherever a check limits a duration, it first subtracts
-the time for which the workers' event loops did not run, so a busy machine causes no violation.
+the time for which the event loops did not run, to allow for a busy machine. The stalls of the
+servers are not measured.
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ from dataclasses import dataclass
 from operator import attrgetter
 
 from tests.chaos.history import Permits, RunHistory
-from tests.chaos.journal import NEVER_NS, HoldInterval, measure_running_s
-from tests.chaos.workload import PERMITS, select_tasks
+from tests.chaos.journal import NEVER_NS, HoldInterval, measure_running_s, to_ns
+from tests.chaos.workload import MAX_SECTION_TTLS, PERMITS, select_tasks
 from tests.support.internals import NS_PER_S
 
 REPEAT_CANCEL_AFTER_S = 5.0
@@ -112,9 +113,18 @@ def _get_capacity(hold: HoldInterval) -> int:
 
 
 def _is_overlap_permitted(first: HoldInterval, second: HoldInterval, history: RunHistory) -> bool:
-    """Return whether the server may have lost data between the two grants."""
+    """Return whether data loss between the two grants explains the whole overlap.
+
+    A lease that the server has lost cannot be extended, so it ends within one TTL of the fault.
+    """
     since_ns, until_ns = sorted(_estimate_grant_ns(hold, history) for hold in (first, second))
-    return _is_permitted(history, since_ns - CLOCK_SLACK_NS, until_ns + CLOCK_SLACK_NS, "overlaps")
+    last_extension_ns = min(first.leave_ns, second.leave_ns) - to_ns(history.max_ttl_s)
+    return any(
+        fault.permits == "overlaps"
+        and fault.intersects(since_ns - CLOCK_SLACK_NS, until_ns + CLOCK_SLACK_NS)
+        and fault.end_ns >= last_extension_ns
+        for fault in history.injected
+    )
 
 
 def _estimate_grant_ns(hold: HoldInterval, history: RunHistory) -> int:
@@ -146,10 +156,12 @@ def check_fencing_tokens(history: RunHistory) -> Iterator[str]:
     """
     for lock in history.locks:
         for earlier, hold in _pair_with_highest_predecessors(history.get_holds(lock)):
-            if hold.fencing_token == earlier.fencing_token or (
+            was_overtaken = (
                 hold.fencing_token < earlier.fencing_token
-                and not _is_permitted(history, hold.requested_ns, hold.enter_ns, "overlaps")
-            ):
+                and hold.requested_ns < earlier.enter_ns
+                and _is_permitted(history, hold.requested_ns, hold.enter_ns, "overlaps")
+            )
+            if hold.fencing_token <= earlier.fencing_token and not was_overtaken:
                 yield f"fencing token did not increase: {_describe(history, earlier, hold)}"
 
 
@@ -207,11 +219,11 @@ def check_former_holders(history: RunHistory) -> Iterator[str]:
 
 def measure_stop_s(hold: HoldInterval, history: RunHistory) -> float:
     """Return how long the body ran after its lease was lost, excluding event loop lag."""
-    lost_ns = min(hold.deadline_ns, hold.noticed_ns)
-    # A killed worker could not record its last pause.
-    if hold.stopped_ns <= lost_ns or hold.end_reason == "killed":
-        return 0.0
-    return measure_running_s([history.logs[hold.worker]], lost_ns, hold.stopped_ns)
+    log = history.logs[hold.worker]
+    lost_ns, stopped_ns = min(hold.deadline_ns, hold.noticed_ns), hold.stopped_ns
+    if hold.end_reason == "killed":  # The worker's lag is known only up to its last record.
+        stopped_ns = log.lags[-1][1] if log.lags else 0
+    return measure_running_s([log], lost_ns, stopped_ns) if stopped_ns > lost_ns else 0.0
 
 
 # Progress
@@ -235,7 +247,7 @@ def find_idle_gaps(history: RunHistory) -> Iterator[tuple[str, int, float]]:
         for begin_ns, end_ns in sorted([*spans, (history.finish_ns, NEVER_NS)]):
             # Ordinary hand-offs are left out, because measuring their lag would be slow.
             if begin_ns - since_ns > NS_PER_S // 2:
-                yield lock, since_ns, measure_running_s(history.logs, since_ns, begin_ns)
+                yield lock, since_ns, measure_running_s(history.all_logs, since_ns, begin_ns)
             since_ns = max(since_ns, end_ns)
 
 
@@ -244,7 +256,8 @@ def check_starvation(history: RunHistory) -> Iterator[str]:
 
     By then, no task has a timeout, and only a critical section that is already running can be slow.
     """
-    limit_s = history.recovery_s + history.max_section_s + REPEAT_CANCEL_AFTER_S + PROGRESS_SLACK_S
+    max_section_s = MAX_SECTION_TTLS * history.max_ttl_s
+    limit_s = history.recovery_s + max_section_s + REPEAT_CANCEL_AFTER_S + PROGRESS_SLACK_S
     live_logs = [log for log in history.logs if not log.was_killed]
     for log, task in itertools.product(live_logs, select_tasks(history.locks)):
         label = f"starved: worker {log.worker} task {task}"
@@ -252,7 +265,9 @@ def check_starvation(history: RunHistory) -> Iterator[str]:
         enter_ns = next((instant for instant in entries_ns if instant > history.finish_ns), None)
         if enter_ns is None:
             yield f"{label} never acquired its lock after the last fault"
-        elif (waited_s := measure_running_s(history.logs, history.finish_ns, enter_ns)) > limit_s:
+        elif (
+            waited_s := measure_running_s(history.all_logs, history.finish_ns, enter_ns)
+        ) > limit_s:
             yield f"{label} waited {waited_s:.1f} s after the last fault"
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Generic, Literal, TypeVar
 
@@ -80,13 +80,13 @@ class FaultType:
 
     Attributes:
         needs: What the fault must affect at least once for a run to count. "loss" means that a
-            holder must lose its lease.
+            holder must lose its lease, and "grant" that locks must stay available.
     """
 
     name: str
     inject: Callable[[ChaosEnvironment[Any]], Awaitable[FaultScope]]
     permits: Permits = "nothing"
-    needs: Literal["client", "holder", "loss"] = "holder"
+    needs: Literal["client", "holder", "loss", "grant"] = "holder"
 
 
 @dataclass(frozen=True)
@@ -214,9 +214,8 @@ def disconnect(group: Group) -> FaultType:
     return FaultType(f"cut off from {group}", partial(cut_off, group))
 
 
-def disrupt(groups: Iterable[Group]) -> list[FaultType]:
-    """Return the faults that kill, freeze and disconnect each of `groups`."""
-    return [create(group) for group in groups for create in (kill, freeze, disconnect)]
+def disrupt(group: Group) -> list[FaultType]:
+    return [kill(group), freeze(group), disconnect(group)]
 
 
 ROLLING_RESTART = FaultType("rolling restart", restart_in_turn)
@@ -228,5 +227,9 @@ CLIENT_FAULTS = (
     FaultType("reset connections", reset_connections, needs="client"),
     FaultType("cut off from all servers", partial(cut_off, "all servers"), needs="loss"),
 )
-QUORUM_FAULTS = (*disrupt(["a minority", "a majority"]), ROLLING_RESTART)
-CONSENSUS_FAULTS = (*disrupt(["the leader"]), *QUORUM_FAULTS)
+QUORUM_FAULTS = (
+    *(replace(fault_type, needs="grant") for fault_type in disrupt("a minority")),
+    *disrupt("a majority"),
+    ROLLING_RESTART,
+)
+CONSENSUS_FAULTS = (*disrupt("the leader"), *QUORUM_FAULTS)

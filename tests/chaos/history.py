@@ -51,6 +51,12 @@ class InjectedFault:
     def intersects(self, since_ns: int, until_ns: int) -> bool:
         return self.end_ns >= since_ns and self.begin_ns <= until_ns
 
+    def allowed(self, hold: HoldInterval) -> bool:
+        """Return whether an affected client acquired a lock in the middle third of the fault."""
+        third_ns = (self.end_ns - self.begin_ns) // 3
+        is_inside = self.begin_ns + third_ns < hold.enter_ns < self.end_ns - third_ns
+        return is_inside and self.affects(hold)
+
     def affects(self, interval: HoldInterval | WaitInterval) -> bool:
         return self.intersects(*interval.span_ns) and self.scope.includes(
             interval.worker, interval.task
@@ -64,24 +70,31 @@ class RunHistory:
     Attributes:
         locks: The locks that the workers used.
         recovery_s: The documented time for which a lock can stay unused after a fault.
-        max_section_s: The duration of the longest critical section.
+        max_ttl_s: The longest TTL in use.
         finish_ns: When the workers were asked to acquire their locks once more and finish.
         wall_offset_ns: The wall clock minus the clock used in the journals.
         injected: The injected faults, in order.
+        logs: The workers' journals, by the number of the worker.
+        runner_log: The lag of the runner, whose event loop also runs the proxies.
         counters: The fenced counter of each lock.
         leftovers: What remained on the servers after the last release.
     """
 
     locks: tuple[str, ...]
     recovery_s: float
-    max_section_s: float
+    max_ttl_s: float
     started_ns: int
     finish_ns: int = 0
     wall_offset_ns: int = 0
     injected: list[InjectedFault] = field(default_factory=list)
     logs: list[WorkerLog] = field(default_factory=list)
+    runner_log: WorkerLog = field(default_factory=lambda: WorkerLog(-1))
     counters: dict[str, CounterState] = field(default_factory=dict)
     leftovers: list[str] = field(default_factory=list)
+
+    @property
+    def all_logs(self) -> list[WorkerLog]:
+        return [*self.logs, self.runner_log]
 
     @property
     def holds(self) -> list[HoldInterval]:

@@ -6,9 +6,12 @@ or stopped. Timestamps are nanoseconds on the library's clock, which all process
 
 from __future__ import annotations
 
+import asyncio
 import bisect
 import os
 from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from operator import itemgetter
 from pathlib import Path
@@ -17,6 +20,9 @@ from tests.chaos.workload import STYLES, TaskStyle
 from tests.support.internals import NS_PER_S, _clock
 
 NEVER_NS = 1 << 62
+LAG_TICK_S = 0.025
+LAG_THRESHOLD_S = 0.005
+MAX_LAG_RECORD_INTERVAL_S = 1.0
 
 
 def now_ns() -> int:
@@ -25,6 +31,27 @@ def now_ns() -> int:
 
 def to_ns(instant: float) -> int:
     return round(instant * NS_PER_S)
+
+
+@asynccontextmanager
+async def record_lag(record: Callable[[tuple[int, int]], None]) -> AsyncIterator[None]:
+    """Record the periods in which the event loop does not run, and at least one every second."""
+
+    async def monitor() -> None:
+        recorded_at = 0.0
+        while True:
+            due = _clock.now() + LAG_TICK_S
+            await asyncio.sleep(LAG_TICK_S)
+            woke = max(due, _clock.now())
+            if woke - due > LAG_THRESHOLD_S or woke - recorded_at > MAX_LAG_RECORD_INTERVAL_S:
+                record((to_ns(due), to_ns(recorded_at := woke)))
+
+    task = asyncio.create_task(monitor())
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait((task,))
 
 
 def journal_path(folder: Path, worker: int) -> Path:

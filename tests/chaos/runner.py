@@ -17,10 +17,10 @@ from tests.chaos.deployment import Deployment, poll_problem
 from tests.chaos.faults import ChaosEnvironment, FaultType, inject_fault
 from tests.chaos.fenced_counter import read_counter
 from tests.chaos.history import RunHistory
-from tests.chaos.journal import counter_path, now_ns
+from tests.chaos.journal import counter_path, now_ns, record_lag
 from tests.chaos.plans import PLANS
 from tests.chaos.worker_pool import WorkerPool
-from tests.chaos.workload import MAX_SECTION_TTLS, select_tasks
+from tests.chaos.workload import select_tasks
 from tests.mutation.mutant import SourceMutation
 from tests.support.internals import NS_PER_S
 
@@ -92,7 +92,8 @@ class PlanResult:
         request, check = self.request, self.check
         goals = {
             **{
-                f"{stats.name} affects its target": stats.is_exercised for stats in self.fault_stats
+                f"{stats.name} has its required effect": stats.is_exercised
+                for stats in self.fault_stats
             },
             f"{request.faults} faults": self.faults >= request.faults,
             f"{request.holds} holds": check.holds >= request.holds,
@@ -123,8 +124,9 @@ async def run_plan(request: RunRequest, folder: Path) -> PlanResult:
         async with WorkerPool(config) as pool:
             env = ChaosEnvironment(deployment, pool, random.Random(request.seed))
             run = _Run(request, env, version, folder)
-            await run.inject_faults()
-            await run.finish()
+            async with record_lag(run.history.runner_log.lags.append):
+                await run.inject_faults()
+                await run.finish()
             return await run.evaluate()
 
 
@@ -138,10 +140,10 @@ class _Run:
         self._pool = env.pool
         self._version = version
         self._folder = folder
-        self._history = RunHistory(
+        self.history = RunHistory(
             self._deployment.locks,
             self._deployment.recovery_s,
-            MAX_SECTION_TTLS * max(self._deployment.ttls_s),
+            max(self._deployment.ttls_s),
             started_ns=now_ns(),
             wall_offset_ns=time.time_ns() - now_ns(),
         )
@@ -152,7 +154,7 @@ class _Run:
             return
         async for fault_type in self._schedule_faults():
             fault = await inject_fault(fault_type, self._env)
-            self._history.injected.append(fault)
+            self.history.injected.append(fault)
             with (self._folder / "faults").open("a") as file:
                 print(fault, file=file)
             if rng.random() < RECOVERY_PROBABILITY and not await self._wait_for_progress():
@@ -162,7 +164,7 @@ class _Run:
 
     async def finish(self) -> None:
         """Let each task acquire its lock once more, look for leftovers, and close the workers."""
-        history, pool = self._history, self._pool
+        history, pool = self.history, self._pool
         await pool.wait_ready()
         history.finish_ns = now_ns()
         pool.broadcast("finish")
@@ -178,7 +180,7 @@ class _Run:
 
     async def evaluate(self) -> PlanResult:
         """Check the history so far. Until `finish` returns, it has unfinished work."""
-        history = self._history
+        history = self.history
         history.logs = self._pool.logs
         seconds = (now_ns() - history.started_ns) / NS_PER_S
         # Use a thread, so that the proxies keep running.
@@ -230,6 +232,8 @@ def count_effects(fault_types: list[FaultType], history: RunHistory) -> list[Fau
         hit_waiter = sum(any(map(fault.affects, waits)) for fault in faults)
         losses = sum(any(fault.affects(hold) for fault in faults) for hold in lost)
         effects = {"client": hit_holder + hit_waiter, "holder": hit_holder, "loss": losses}
+        if fault_type.needs == "grant":
+            effects["grant"] = sum(any(map(fault.allowed, holds)) for fault in faults)
         is_exercised = effects[fault_type.needs] > 0
         stats.append(FaultStats(name, len(faults), hit_holder, hit_waiter, losses, is_exercised))
     return stats

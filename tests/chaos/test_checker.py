@@ -98,6 +98,21 @@ HISTORIES: dict[str, tuple[Sequence[HoldInterval], Sequence[InjectedFault], str]
     "overlap across a harmless fault": (OVERLAP, [make_fault("nothing", 0.25)], TOO_MANY),
     "overlap across a failover with a grace period": (OVERLAP, GRACE_FAILOVER, TOO_MANY),
     "overlap across data loss": (OVERLAP, DATA_LOSS, ""),
+    "overlap that lasts a TTL beyond data loss": (
+        (make_hold(0, 0.2, 1.3), make_hold(1, 0.3, 1.3)),
+        DATA_LOSS,
+        TOO_MANY,
+    ),
+    "grant overtaken during data loss": (
+        (make_hold(0, 0.3, 0.31), make_hold(1, 0.4, 0.5, token=200_000, requested=0.2)),
+        DATA_LOSS,
+        "",
+    ),
+    "lower token requested later, during data loss": (
+        (make_hold(0, 0.1, 0.11), make_hold(1, 0.4, 0.5, token=1, requested=0.2)),
+        DATA_LOSS,
+        DECREASE,
+    ),
     "overlap after data loss": (OVERLAP, [make_fault("overlaps", 0.05, 0.1)], TOO_MANY),
     "overlap before data loss": (OVERLAP, [make_fault("overlaps", 0.34)], TOO_MANY),
     "data loss while the reply is in flight": (LATE_OVERLAP, [make_fault("overlaps", 0.15)], ""),
@@ -195,6 +210,15 @@ def test_only_a_pause_of_the_same_worker_excuses_a_late_stop() -> None:
     assert get_violations(run) == []
 
 
+def test_killed_former_holder_is_checked_up_to_its_last_lag_record() -> None:
+    run = make_run(make_hold(1, 0.2, 9.0, deadline=1.0, end_reason="killed"))
+    run.logs[1].lags = [(to_ns(1.1), to_ns(1.1))]
+    assert get_violations(run) == []
+    run.logs[1].lags.append((to_ns(3.0), to_ns(3.0)))
+    [violation] = get_violations(run)
+    assert violation.startswith(f"{KEPT_WORKING} for 2.00 s")
+
+
 def test_unused_lock_is_reported_unless_a_fault_or_a_stall_explains_it() -> None:
     run = make_run(make_hold(0, 0.2, 0.3), make_hold(1, 5.0, 9.9))
     run.locks, run.recovery_s = ("plain",), 2.5
@@ -206,6 +230,8 @@ def test_unused_lock_is_reported_unless_a_fault_or_a_stall_explains_it() -> None
     run.injected = [make_fault("nothing", 0.3, 2.5)]
     assert get_violations(run) == []
     run.injected, run.logs[0].lags = [], [(to_ns(1.0), to_ns(2.0))]
+    assert get_violations(run) == []
+    run.runner_log.lags, run.logs[0].lags = run.logs[0].lags, []
     assert get_violations(run) == []
 
 
@@ -280,6 +306,14 @@ def test_fault_counts_as_exercised_only_if_it_affects_its_target(
     run = make_run(make_hold(0, 0.2, 0.3, exit_reason=exit_reason), faults=[fault])
     run.logs[1].waits.append(WaitInterval(1, PLAIN, 0, to_ns(1.0)))
     [stats] = count_effects([fault_type], run)
+    assert stats.is_exercised is is_exercised
+
+
+@pytest.mark.parametrize(("enter", "is_exercised"), [(0.9, False), (2.5, True), (3.9, False)])
+def test_locks_must_be_granted_while_a_minority_is_down(enter: float, is_exercised: bool) -> None:
+    [fault_type] = [each for each in PLANS["redlock"].fault_types if each.name == "kill a minority"]
+    fault = InjectedFault(fault_type.name, "nothing", to_ns(1.0), to_ns(4.0))
+    [stats] = count_effects([fault_type], make_run(make_hold(0, enter, 5.0), faults=[fault]))
     assert stats.is_exercised is is_exercised
 
 

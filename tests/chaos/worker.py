@@ -38,7 +38,7 @@ from aiodlock import (
 )
 from tests.chaos.config import WorkerConfig
 from tests.chaos.fenced_counter import FencedCounter, StaleTokenError
-from tests.chaos.journal import JournalWriter, counter_path, journal_path, now_ns, to_ns
+from tests.chaos.journal import JournalWriter, counter_path, journal_path, now_ns, record_lag, to_ns
 from tests.chaos.workload import (
     ALL_LOCKS,
     MAX_SECTION_TTLS,
@@ -52,8 +52,6 @@ from tests.support import leaks
 from tests.support.internals import _clock, get_controller
 
 TICK_S = 0.04
-LAG_TICK_S = 0.025
-LAG_THRESHOLD_S = 0.005
 MAX_IDLE_S = 1.0
 MAX_SHORT_SECTION_S = 0.005
 MAX_OVERRUN_S = 20.0
@@ -123,7 +121,7 @@ class ChaosWorkload:
                 await client.open(stack, f"w{self.config.number}.{number}")
                 for number, client in enumerate(self.config.clients)
             ]
-            lag = asyncio.create_task(self._monitor_lag())
+            await stack.enter_async_context(record_lag(lambda lag: self.writer.write("lag", *lag)))
             self.writer.write("stage", "ready")
             async with asyncio.TaskGroup() as group:
                 for task in self.config.tasks:
@@ -132,8 +130,6 @@ class ChaosWorkload:
             # The runner looks for leftovers now, because closing a client could remove them.
             self.writer.write("stage", "idle")
             await self._may_close.wait()
-            lag.cancel()
-            await asyncio.wait((lag,))
         if leaked := await leaks.find_leaked_tasks(Counter()):
             self.writer.write("error", f"leaked tasks: {dict(leaked)}")
         self.writer.write("stage", "closed")
@@ -175,14 +171,6 @@ class ChaosWorkload:
             # A log-uniform delay hits a request as often as it hits a long wait.
             return math.exp(self._rng.uniform(*map(math.log, CANCEL_STORM_DELAYS_S)))
         return style.cancel_after_s and self._rng.uniform(0, style.cancel_after_s)
-
-    async def _monitor_lag(self) -> None:
-        """Record event loop lag, which the checker subtracts from the times that it limits."""
-        while True:
-            due = _clock.now() + LAG_TICK_S
-            await asyncio.sleep(LAG_TICK_S)
-            if (woke := _clock.now()) - due > LAG_THRESHOLD_S:
-                self.writer.write("lag", to_ns(due), to_ns(woke))
 
     def _read_commands(self, loop: asyncio.AbstractEventLoop) -> None:
         """Read commands from the parent process, and exit when the parent is gone."""

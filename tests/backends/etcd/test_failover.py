@@ -1,4 +1,4 @@
-"""A three-member etcd cluster whose leader crashes."""
+"""A three-member etcd cluster whose leader crashes or loses its majority."""
 
 from __future__ import annotations
 
@@ -52,3 +52,17 @@ async def test_lease_and_queue_survive_leader_crash(members: list[EtcdServer]) -
             assert not waiting.done()
         assert (await waiting).fencing_token == lease.fencing_token + 1  # It stayed queued.
     assert "etcd-member-down" in await diagnose_finding_ids(url)
+
+
+async def test_lease_is_lost_in_time_when_member_loses_its_majority(
+    members: list[EtcdServer],
+) -> None:
+    """An isolated leader keeps renewing etcd leases for a while, which must not count."""
+    async with LockClient.from_url(members[0].url) as locks:
+        lease = await locks.lock("a", ttl=2).acquire(wait_timeout=30)
+        for member in members[1:]:
+            member.pause()
+        await asyncio.sleep(2)
+        assert not lease.is_held
+        for member in members[1:]:
+            member.resume()

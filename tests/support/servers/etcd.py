@@ -18,6 +18,12 @@ from tests.support.internals import _find_free_port
 LOCAL_URL = "http://127.0.0.1"
 
 
+def find_etcd() -> str:
+    if not (program := shutil.which("etcd")):
+        raise RuntimeError("no etcd on the PATH: apt-get install etcd-server, or brew install etcd")
+    return program
+
+
 class EtcdServer(LockServer):
     """Runs the `etcd` on the PATH with extra options. Its data survives `restart`."""
 
@@ -47,16 +53,12 @@ class EtcdServer(LockServer):
         return bool(status.get("leader") == status["header"]["member_id"])
 
     def _build_command(self, working_dir: Path) -> list[str]:
-        if not (program := shutil.which("etcd")):
-            raise RuntimeError(
-                "no etcd on the PATH: apt-get install etcd-server, or brew install etcd"
-            )
         client, peer = (
             f"{LOCAL_URL}:{self.port}",
             f"{LOCAL_URL}:{self.peer_port or _find_free_port()}",
         )
         return [
-            *(program, f"--data-dir={working_dir}/data", f"--initial-cluster=default={peer}"),
+            *(find_etcd(), f"--data-dir={working_dir}/data", f"--initial-cluster=default={peer}"),
             *(f"--listen-client-urls={client}", f"--advertise-client-urls={client}"),
             *(f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"),
             "--bcrypt-cost=4",
