@@ -8,11 +8,7 @@ import griffe
 
 
 class PublicApi(griffe.Extension):
-    """Hides the modules of the command line, and the constructors that only aiodlock calls."""
-
-    def on_module(self, *, mod: griffe.Module, **kwargs: Any) -> None:
-        if mod.path == "aiodlock.cli":
-            mod.public = False
+    """Hides the constructors that only aiodlock calls."""
 
     def on_class_members(self, *, cls: griffe.Class, **kwargs: Any) -> None:
         # The arguments of a public constructor are documented in the docstring of its class.

@@ -2,7 +2,7 @@
 
 import sys
 
-from aiodlock.cli import main
+from aiodlock._cli import main
 
 if __name__ == "__main__":
     sys.exit(main())

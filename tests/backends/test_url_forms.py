@@ -19,7 +19,7 @@ import trustme
 import yarl
 
 from aiodlock import LockClient, PermissionDeniedError, ServerUnreachableError
-from aiodlock.cli.errors import ExitCode
+from aiodlock._cli.errors import ExitCode
 from aiodlock.testing import lock_server, postgres_server
 from tests.backends.postgres.harness import PgBouncer
 from tests.support.cli_runner import CliRunner
@@ -382,7 +382,7 @@ async def test_url_that_does_not_match_the_server_gets_advice(
 async def test_commands_mention_tls_if_the_port_does_not_use_it(
     places: dict[str, Any], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aiodlock.cli.admin.queries.REQUEST_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("aiodlock._cli.admin.queries.REQUEST_TIMEOUT_S", 0.1)
     result = await CliRunner(capsys, monkeypatch, "rediss://{redis}".format(**places))("ls")
     assert result.code == ExitCode.UNREACHABLE
     assert "TLS" in result.err
@@ -404,7 +404,7 @@ async def test_commands_wait_for_the_connect_timeout_in_the_url(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("aiodlock.cli.admin.queries.REQUEST_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("aiodlock._cli.admin.queries.REQUEST_TIMEOUT_S", 0.05)
     async with ChaosProxy(places[f"{server}_port"], is_resp=False) as proxy:
         proxy.connect_delay_s = 0.2
         result = await CliRunner(capsys, monkeypatch, template.format(f"{HOST}:{proxy.port}"))("ls")

@@ -9,7 +9,7 @@ import traceback
 import pytest
 
 from aiodlock import LockClient
-from aiodlock.cli.errors import ExitCode
+from aiodlock._cli.errors import ExitCode
 from tests.support.cli_runner import run_main
 from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
 from tests.support.internals import parse_ensemble_url

@@ -8,8 +8,8 @@ import subprocess
 
 import pytest
 
-from aiodlock.cli import _build_parser, main
-from aiodlock.cli.options import parse_duration
+from aiodlock._cli import _build_parser, main
+from aiodlock._cli.options import parse_duration
 from aiodlock.testing import LockServer
 from tests.support.cli_runner import COMMAND_TIMEOUT_S, PROGRAM
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from aiodlock import LockClient
-from aiodlock.cli.options import get_backend
+from aiodlock._cli.options import get_backend
 from tests.support.cli_runner import CliRunner
 from tests.support.internals import LockInspector, get_inspector
 

@@ -85,7 +85,7 @@ async def test_run_exits_71_if_spawn_fails(server: LockServer, redis: Redis) -> 
     """The error is a single line, and the lock is released."""
     python = """
 import os, sys
-from aiodlock.cli import main
+from aiodlock._cli import main
 def fail(*_, **__):
     raise OSError(11, "Resource temporarily unavailable")
 os.posix_spawn = fail
@@ -244,7 +244,7 @@ import signal, sys
 for name in ("SIGHUP", "SIGQUIT", "SIGUSR1"):
     type.__delattr__(signal.Signals, name)
     signal.Signals._member_map_.pop(name)
-from aiodlock.cli import main
+from aiodlock._cli import main
 sys.exit(main())
 """
     code, _, stderr = run_python("-c", python, "run", "n", "--", "true")

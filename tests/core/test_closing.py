@@ -566,7 +566,7 @@ def test_periodic_command_is_not_started_after_a_shutdown_signal(server: LockSer
     """The task for a run can take its first step between the signal and its own cancellation."""
     script = """
 import signal
-from aiodlock.cli.run.supervisor import run_periodically
+from aiodlock._cli.run.supervisor import run_periodically
 async def job(work):
     async with locks.lock("x") as lease:
         signal.raise_signal(signal.SIGTERM)

@@ -82,7 +82,7 @@ for name in ("SIGHUP", "SIGQUIT", "SIGKILL", "SIGSTOP", "SIGCONT", "SIGUSR1", "S
 sys.modules.update(dict.fromkeys(("fcntl", "pwd", "termios", "resource")))
 
 import aiodlock, aiodlock.fencing, aiodlock.testing
-from aiodlock.cli import main
+from aiodlock._cli import main
 
 async def acquire():
     async with aiodlock.LockClient.from_url(sys.argv[1]) as locks, locks.lock("n") as lease:

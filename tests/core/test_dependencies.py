@@ -13,7 +13,7 @@ from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.sentinel import Sentinel
 
 from aiodlock import LockClient
-from aiodlock.cli import main
+from aiodlock._cli import main
 from aiodlock.fencing import RedisFence
 from aiodlock.testing import postgres_server
 from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
@@ -56,7 +56,7 @@ def test_api_names_the_missing_extra(package: str, extra: str, code: str) -> Non
 def test_cli_names_the_missing_extra(package: str, extra: str, command: str) -> None:
     name, *rest = command.split()
     stderr = run_python(
-        f"sys.modules[{package!r}] = None; from aiodlock.cli import main;"
+        f"sys.modules[{package!r}] = None; from aiodlock._cli import main;"
         f"sys.exit(main({[name, '--url', f'{extra}://a', *rest]}))"
     )
     assert f"pip install 'aiodlock[{extra}]'" in stderr

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, Self, cast
 import pytest
 
 from aiodlock import Lease, Lock
-from aiodlock.cli import main
+from aiodlock._cli import main
 from tests.support.polling import wait_until
 
 PROGRAM = (sys.executable, "-m", "aiodlock")

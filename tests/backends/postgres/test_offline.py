@@ -60,7 +60,7 @@ async def test_guard_on_another_backend_suggests_sql_fence(locks: LockClient) ->
 
 def test_asyncpg_is_required_only_for_connecting() -> None:
     program = (
-        "import sys; sys.modules['asyncpg'] = None; from aiodlock.cli import main;"
+        "import sys; sys.modules['asyncpg'] = None; from aiodlock._cli import main;"
         "main(['postgres', 'sql']); main(['postgres', 'create', '--url', 'postgresql://'])"
     )
     code, stdout, stderr = run_script(program)

@@ -14,7 +14,7 @@ from multiprocessing import parent_process
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aiodlock import Lease, LeaseLostError
-from aiodlock.cli.demo.locks import make_lock_factory
+from aiodlock._cli.demo.locks import make_lock_factory
 
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection

@@ -9,9 +9,8 @@ import signal
 from typing import TYPE_CHECKING, Any, Final
 
 from aiodlock import Lock, LockClient, LockError, LockTimeoutError
-from aiodlock._core.validation import LiteralName
-from aiodlock.cli.errors import ExitCode, UsageError
-from aiodlock.cli.options import (
+from aiodlock._cli.errors import ExitCode, UsageError
+from aiodlock._cli.options import (
     HelpFormatter,
     add_common_options,
     create_client_from_args,
@@ -20,6 +19,7 @@ from aiodlock.cli.options import (
     parse_duration,
     to_command_error,
 )
+from aiodlock._core.validation import LiteralName
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -235,8 +235,8 @@ def _run(args: argparse.Namespace) -> int:
         target = build_target(client, args)
     except (TypeError, ValueError) as error:
         raise UsageError(str(error)) from None
-    from aiodlock.cli.run.signals import interrupt_process_group
-    from aiodlock.cli.run.supervisor import run_command_with_lock, run_periodically
+    from aiodlock._cli.run.signals import interrupt_process_group
+    from aiodlock._cli.run.supervisor import run_command_with_lock, run_periodically
 
     if isinstance(target, Lock):
         run = run_command_with_lock(client, target, command)

@@ -12,22 +12,22 @@ from typing import Final
 
 from aiodlock import LockClient, LockError, PermissionDeniedError, QuorumError, WrongLockTypeError
 from aiodlock._backends import get_server_address
-from aiodlock._client import get_factory
-from aiodlock._core.errors import NoMajorityError, TransientError
-from aiodlock._core.records import GraceStatus
-from aiodlock.cli.admin.formatting import (
+from aiodlock._cli.admin.formatting import (
     LockReport,
     PartitionAssignment,
     build_partition_assignments,
     require_valid_name,
 )
-from aiodlock.cli.options import (
+from aiodlock._cli.options import (
     REQUEST_TIMEOUT_S,
     create_client_from_args,
     get_backend,
     get_urls,
     to_command_error,
 )
+from aiodlock._client import get_factory
+from aiodlock._core.errors import NoMajorityError, TransientError
+from aiodlock._core.records import GraceStatus
 
 _INSPECT_CONCURRENCY: Final = 8
 _MAX_PARTITION_ITEMS: Final = 100_000

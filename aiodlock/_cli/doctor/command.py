@@ -11,21 +11,21 @@ from typing import TYPE_CHECKING, Final
 
 from aiodlock import LockClient, LockError, PermissionDeniedError
 from aiodlock._backends import create_diagnostics_factory, get_server_address
+from aiodlock._cli import options
+from aiodlock._cli.errors import ExitCode, UsageError
+from aiodlock._cli.terminal import supports_color
 from aiodlock._client import get_factory
 from aiodlock._core import clock
 from aiodlock._core.clock import MIN_TTL_S
 from aiodlock._core.errors import TransientError
 from aiodlock._core.records import Diagnosis, DiagnosticResult
 from aiodlock._core.validation import validate_prefix
-from aiodlock.cli import options
-from aiodlock.cli.errors import ExitCode, UsageError
-from aiodlock.cli.terminal import supports_color
 
 # These modules are imported inside the functions that use them, so that other commands do not spend
 # time loading the `diagnostics.toml` files.
 if TYPE_CHECKING:
     from aiodlock._backends.diagnostics import DiagnosticsConfig
-    from aiodlock.cli.doctor.catalog import Finding
+    from aiodlock._cli.doctor.catalog import Finding
 
 _DIAGNOSE_TIMEOUT_S: Final = 8.0
 _MAX_LATENCY_SAMPLES: Final = 20
@@ -64,8 +64,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 def _run(args: argparse.Namespace) -> int:
     from aiodlock._backends.diagnostics import DiagnosticsConfig
-    from aiodlock.cli.doctor.catalog import Severity
-    from aiodlock.cli.doctor.report import format_json, format_text
+    from aiodlock._cli.doctor.catalog import Severity
+    from aiodlock._cli.doctor.report import format_json, format_text
 
     urls = options.get_urls(args)
     try:
@@ -87,7 +87,7 @@ async def run_diagnostics(
     urls: Sequence[str], config: DiagnosticsConfig
 ) -> tuple[list[Finding], int]:
     """Diagnose the servers at `urls`. Return the findings and the exit code."""
-    from aiodlock.cli.doctor.catalog import build_findings
+    from aiodlock._cli.doctor.catalog import build_findings
 
     try:
         locks = LockClient(
@@ -110,7 +110,7 @@ def compute_exit_code(findings: Sequence[Finding], *, is_reachable: bool) -> int
     The code is 69 if the server is unreachable. Otherwise, it follows the Nagios plugin convention:
     2 if any finding has the severity `danger`, 1 if any is a `warning`, and 0 if neither applies.
     """
-    from aiodlock.cli.doctor.catalog import Severity, get_highest_severity
+    from aiodlock._cli.doctor.catalog import Severity, get_highest_severity
 
     if not is_reachable:
         return ExitCode.UNREACHABLE

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aiodlock import ServerUnreachableError
 from aiodlock._backends import get_server_address
-from aiodlock.cli.admin.formatting import (
+from aiodlock._cli.admin.formatting import (
     LOCK_TABLE_HEADER,
     TRUNCATABLE_COLUMNS,
     build_lock_row,
@@ -23,18 +23,18 @@ from aiodlock.cli.admin.formatting import (
     print_notice,
     report_to_json,
 )
-from aiodlock.cli.admin.queries import (
+from aiodlock._cli.admin.queries import (
     AdminClient,
     LockListing,
     list_locks_and_partitions,
     open_admin_client,
 )
-from aiodlock.cli.options import (
+from aiodlock._cli.options import (
     add_common_options,
     get_urls,
     parse_duration,
 )
-from aiodlock.cli.terminal import escape_control_chars, format_name_for_display, format_table
+from aiodlock._cli.terminal import escape_control_chars, format_name_for_display, format_table
 
 if TYPE_CHECKING:
     from rich.console import ConsoleDimensions

@@ -18,13 +18,13 @@ from aiodlock import (
     LostReason,
     ServerUnreachableError,
 )
+from aiodlock._cli.errors import CommandError, ExitCode
+from aiodlock._cli.options import HOLDERS_ENV_VAR, check_not_held_by_parent_run, log
+from aiodlock._cli.run.process import ChildProcess, spawn_child
+from aiodlock._cli.run.signals import FATAL_SIGNALS, SignalHandler
 from aiodlock._core.errors import describe_failure
 from aiodlock._core.lease import get_controller
 from aiodlock._recipes.work import JobFunction
-from aiodlock.cli.errors import CommandError, ExitCode
-from aiodlock.cli.options import HOLDERS_ENV_VAR, check_not_held_by_parent_run, log
-from aiodlock.cli.run.process import ChildProcess, spawn_child
-from aiodlock.cli.run.signals import FATAL_SIGNALS, SignalHandler
 
 # If the lease is about to expire, the command receives SIGTERM early, so that it can exit while the
 # lock is still held. The time from SIGTERM to the expiry is the grace period: 5 s or a third of the

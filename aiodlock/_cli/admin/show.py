@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import argparse
 
-from aiodlock.cli.admin.formatting import (
+from aiodlock._cli.admin.formatting import (
     format_report,
     full_report_to_json,
     print_json,
 )
-from aiodlock.cli.admin.queries import fetch_full_report
-from aiodlock.cli.options import add_common_options
+from aiodlock._cli.admin.queries import fetch_full_report
+from aiodlock._cli.options import add_common_options
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:

@@ -14,10 +14,10 @@ from pathlib import Path
 from signal import Signals
 from typing import Final, Self
 
-from aiodlock.cli.errors import CommandError, ExitCode
-from aiodlock.cli.options import log
-from aiodlock.cli.run.parent_monitor import kill_command
-from aiodlock.cli.run.signals import (
+from aiodlock._cli.errors import CommandError, ExitCode
+from aiodlock._cli.options import log
+from aiodlock._cli.run.parent_monitor import kill_command
+from aiodlock._cli.run.signals import (
     CHILD_STATE_SIGNALS,
     PROCESS_ONLY_SIGNALS,
     ControllingTerminal,

@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from aiodlock._backends.diagnostics import DiagnosticsConfig
-from aiodlock.cli.doctor.catalog import Finding, FindingKind, Severity, get_highest_severity
-from aiodlock.cli.terminal import CellStyle, TableCell, format_table
+from aiodlock._cli.doctor.catalog import Finding, FindingKind, Severity, get_highest_severity
+from aiodlock._cli.terminal import CellStyle, TableCell, format_table
 
 _HEADER: Final = ("", "check", "result")
 _MAX_WIDTH: Final = 100  # Longer lines are hard to read.

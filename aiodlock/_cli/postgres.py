@@ -11,9 +11,9 @@ from typing import Any, Final, TypeVar
 from aiodlock import PermissionDeniedError
 from aiodlock._backends import get_server_address
 from aiodlock._backends.postgres import LOCK_TABLES, build_other_roles_sql, build_setup_sql
+from aiodlock._cli.errors import CommandError, ExitCode, UsageError
+from aiodlock._cli.options import get_urls
 from aiodlock._core.errors import TransientError
-from aiodlock.cli.errors import CommandError, ExitCode, UsageError
-from aiodlock.cli.options import get_urls
 
 _T = TypeVar("_T")
 

@@ -21,8 +21,8 @@ from aiodlock import (
 )
 from aiodlock._backends import get_server_address, is_redis_url
 from aiodlock._backends.urls import normalize_url
+from aiodlock._cli.errors import CommandError, ExitCode, UsageError
 from aiodlock._core.backend import Backend
-from aiodlock.cli.errors import CommandError, ExitCode, UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -8,8 +8,8 @@ import sys
 from contextlib import ExitStack
 
 from aiodlock._backends import is_redis_url
-from aiodlock.cli.errors import CommandError, ExitCode, UsageError
-from aiodlock.cli.options import get_urls, parse_duration
+from aiodlock._cli.errors import CommandError, ExitCode, UsageError
+from aiodlock._cli.options import get_urls, parse_duration
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -49,7 +49,7 @@ def _run(args: argparse.Namespace) -> int:
     if not 10 <= args.duration <= 600:
         args.parser.error("--duration must be between 10s and 10m")
     # These modules load much of redis-py, so a top-level import would slow down the other commands.
-    from aiodlock.cli.demo.scenario import run_demo
+    from aiodlock._cli.demo.scenario import run_demo
     from aiodlock.testing import lock_server, postgres_server
 
     start_server = postgres_server if args.backend == "postgres" else lock_server

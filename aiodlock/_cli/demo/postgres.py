@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
 
 from aiodlock._backends.postgres.connection import PostgresDatabase
-from aiodlock.cli.errors import CommandError
-from aiodlock.cli.postgres import execute_sql
+from aiodlock._cli.errors import CommandError
+from aiodlock._cli.postgres import execute_sql
 
 
 @contextmanager

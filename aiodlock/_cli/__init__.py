@@ -17,13 +17,13 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import NoReturn
 
-from aiodlock.cli import completion, postgres, server
-from aiodlock.cli.admin import break_, ls, show, wait
-from aiodlock.cli.demo import command as demo
-from aiodlock.cli.doctor import command as doctor
-from aiodlock.cli.errors import CommandError, ExitCode
-from aiodlock.cli.options import configure_logging
-from aiodlock.cli.run import command as run
+from aiodlock._cli import completion, postgres, server
+from aiodlock._cli.admin import break_, ls, show, wait
+from aiodlock._cli.demo import command as demo
+from aiodlock._cli.doctor import command as doctor
+from aiodlock._cli.errors import CommandError, ExitCode
+from aiodlock._cli.options import configure_logging
+from aiodlock._cli.run import command as run
 
 __all__ = ["main"]
 

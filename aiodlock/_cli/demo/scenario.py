@@ -29,10 +29,10 @@ from aiodlock._backends.redis.connection.protocol import CLIENT_ERRORS
 from aiodlock._backends.redis.diagnostics.checks import detect_product
 from aiodlock._backends.redis.keys import build_keys
 from aiodlock._backends.redis.url import close_client, parse_redis_url
-from aiodlock.cli.demo.locks import LOCK_DESCRIPTIONS, SQL_LOCK_NAMES, TTL_S
-from aiodlock.cli.demo.worker import SHORT_JOB_S, DemoJob, run_demo_worker
-from aiodlock.cli.errors import CommandError, ExitCode
-from aiodlock.cli.terminal import CellStyle, TableCell, format_table, supports_color
+from aiodlock._cli.demo.locks import LOCK_DESCRIPTIONS, SQL_LOCK_NAMES, TTL_S
+from aiodlock._cli.demo.worker import SHORT_JOB_S, DemoJob, run_demo_worker
+from aiodlock._cli.errors import CommandError, ExitCode
+from aiodlock._cli.terminal import CellStyle, TableCell, format_table, supports_color
 
 NS_PER_S: Final = 1_000_000_000
 _WORKER_COUNT: Final = 4
@@ -48,7 +48,7 @@ def run_demo(url: str, duration_s: float) -> bool:
     histories: list[list[Interval]] = []
     locks, prepare_server = tuple(LOCK_DESCRIPTIONS), _prepare_demo_redis
     if not is_redis_url(url):
-        from aiodlock.cli.demo import postgres
+        from aiodlock._cli.demo import postgres
 
         locks, prepare_server = SQL_LOCK_NAMES, postgres.prepare_demo_database
     with prepare_server(url, prefix) as server:

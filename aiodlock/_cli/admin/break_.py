@@ -7,10 +7,7 @@ import asyncio
 import sys
 from typing import Final
 
-from aiodlock._core.lock import get_inspector
-from aiodlock._core.records import GraceStatus, HolderRecord, ResultRecord
-from aiodlock._core.validation import LiteralName
-from aiodlock.cli.admin.formatting import (
+from aiodlock._cli.admin.formatting import (
     LockReport,
     check_key_is_lock,
     format_holder_id,
@@ -20,10 +17,13 @@ from aiodlock.cli.admin.formatting import (
     print_notice,
     summarize_report,
 )
-from aiodlock.cli.admin.queries import AdminClient, fetch_full_report, open_admin_client
-from aiodlock.cli.errors import UsageError
-from aiodlock.cli.options import add_common_options
-from aiodlock.cli.terminal import format_name_for_display
+from aiodlock._cli.admin.queries import AdminClient, fetch_full_report, open_admin_client
+from aiodlock._cli.errors import UsageError
+from aiodlock._cli.options import add_common_options
+from aiodlock._cli.terminal import format_name_for_display
+from aiodlock._core.lock import get_inspector
+from aiodlock._core.records import GraceStatus, HolderRecord, ResultRecord
+from aiodlock._core.validation import LiteralName
 
 _EXIT_DECLINED: Final = 1
 _EXIT_NOT_HELD: Final = 3

@@ -9,13 +9,13 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypedDict
 
+from aiodlock._cli.errors import CommandError, ExitCode, UsageError
+from aiodlock._cli.terminal import escape_control_chars, format_duration, format_table
 from aiodlock._core import tokens
 from aiodlock._core.records import GraceStatus, HolderRecord, LockSnapshot
 from aiodlock._core.tokens import Access, is_ticket
 from aiodlock._core.validation import validate_name, validate_plain_key
 from aiodlock._recipes.partition.group import compute_quota, is_member, list_members_by_age
-from aiodlock.cli.errors import CommandError, ExitCode, UsageError
-from aiodlock.cli.terminal import escape_control_chars, format_duration, format_table
 
 LOCK_TABLE_HEADER: Final = ("name", "state", "holder", "ttl", "waiters", "wait", "fencing token")
 TRUNCATABLE_COLUMNS: Final = (LOCK_TABLE_HEADER.index("name"), LOCK_TABLE_HEADER.index("holder"))

@@ -9,8 +9,7 @@ import time
 from typing import Any, Final
 
 from aiodlock import ServerUnreachableError
-from aiodlock._core.wait_status import OUTAGE_LOG_DELAY_S
-from aiodlock.cli.admin.formatting import (
+from aiodlock._cli.admin.formatting import (
     LockReport,
     check_key_is_lock,
     format_holder_id,
@@ -20,15 +19,16 @@ from aiodlock.cli.admin.formatting import (
     require_valid_name,
     summarize_report,
 )
-from aiodlock.cli.admin.queries import AdminClient, open_admin_client
-from aiodlock.cli.errors import ExitCode
-from aiodlock.cli.options import (
+from aiodlock._cli.admin.queries import AdminClient, open_admin_client
+from aiodlock._cli.errors import ExitCode
+from aiodlock._cli.options import (
     add_common_options,
     check_not_held_by_parent_run,
     log,
     parse_duration,
 )
-from aiodlock.cli.terminal import format_duration, format_name_for_display
+from aiodlock._cli.terminal import format_duration, format_name_for_display
+from aiodlock._core.wait_status import OUTAGE_LOG_DELAY_S
 
 _MAX_OUTAGE_S: Final = 30.0
 """How long `wait` keeps retrying an unreachable server. This covers a typical failover."""

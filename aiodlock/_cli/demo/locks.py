@@ -37,7 +37,7 @@ def make_lock_factory(
         return partial(LockClient.from_url(url, prefix=prefix).lock, name, ttl=TTL_S)
     ttl_ms = None if name.endswith("no expiry") else round(TTL_S * 1000)
     if name in SQL_LOCK_NAMES:
-        from aiodlock.cli.demo.postgres import NaiveSqlLock
+        from aiodlock._cli.demo.postgres import NaiveSqlLock
 
         return NaiveSqlLock(url, prefix, name, ttl_ms)
     redis = parse_redis_url(url).create_client()
