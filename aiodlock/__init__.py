@@ -25,7 +25,7 @@ from ._core.events import (
     Observer,
     Outcome,
 )
-from ._core.inspection import Holder, LockInfo, Vote
+from ._core.inspection import Holder, LockInfo, LockListing, Vote
 from ._core.lease import Lease
 from ._core.lock import AcquireContextManager, Lock
 from ._core.options import UNSET, Backoff, LockOptions, Unset
@@ -54,6 +54,7 @@ __all__ = [
     "LockEvent",
     "LockInfo",
     "LockKind",
+    "LockListing",
     "LockOptions",
     "LockTimeoutError",
     "LostEvent",

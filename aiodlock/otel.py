@@ -10,7 +10,7 @@ try:
     from opentelemetry import metrics, trace
 except ModuleNotFoundError:
     raise ImportError(
-        "aiodlock.otel requires OpenTelemetry: pip install 'aiodlock[otel]'"
+        'aiodlock.otel requires OpenTelemetry: pip install "aiodlock[otel]"'
     ) from None
 from opentelemetry.metrics import Histogram, Meter, MeterProvider
 from opentelemetry.trace import Span, StatusCode, TracerProvider

@@ -9,6 +9,7 @@ module in `_COMMANDS`.
 import argparse
 import asyncio
 import contextlib
+import io
 import os
 import re
 import sys
@@ -36,6 +37,9 @@ _EXIT_BROKEN_PIPE = 141  # 128 + SIGPIPE
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the subcommand given by `argv` (default: `sys.argv[1:]`) and return its exit code."""
     _replace_closed_std_streams()
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        # A lock name may be outside the encoding, such as the code page of a pipe on Windows.
+        sys.stdout.reconfigure(errors="backslashreplace")
     parser = _build_parser()
     if not (sys.argv[1:] if argv is None else argv):
         parser.print_help(sys.stderr)

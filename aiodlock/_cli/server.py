@@ -35,13 +35,15 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 def _run(args: argparse.Namespace) -> NoReturn:
     if not 1 <= args.port <= 65535:
         args.parser.error(f"--port must be between 1 and 65535, got {args.port}")
-    _check_port_available(args.port)
     # `aiodlock.testing` loads pytest, so a top-level import would slow down every other command.
     from aiodlock.testing import lock_server
 
-    with _exit_on_signals(), ExitStack() as stack:
+    with ExitStack() as stack:
         try:
-            server = stack.enter_context(lock_server("--port", str(args.port)))
+            server = lock_server("--port", str(args.port))  # On Windows, this fails first.
+            _check_port_available(args.port)
+            stack.enter_context(_exit_on_signals())
+            stack.enter_context(server)
         except RuntimeError as error:
             raise CommandError(str(error), ExitCode.UNREACHABLE) from None
         print(f"Listening on {server.url} (press Ctrl-C to stop)", flush=True)

@@ -1,16 +1,26 @@
-"""Inspecting and breaking a lock, and the data classes that `Lock.inspect` returns."""
+"""Inspecting, listing and breaking locks, and the data classes that describe their state."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from typing import Final, TypeVar
 
 from . import tokens
 from .backend import NOT_A_LOCK, SupportsResultCache, make_wrong_type_error, translate_errors
-from .errors import WrongLockTypeError
+from .errors import UnsupportedFeatureError, WrongLockTypeError
 from .records import HolderRecord, LockSnapshot, ResultRecord
 from .runtime import ClientRuntime
+from .validation import validate_count, validate_name
+
+_T = TypeVar("_T")
+
+DEFAULT_LIST_LIMIT: Final = 1000
+MAX_LIST_LIMIT: Final = 100_000
+# A listing shares its connection with lease extensions, which wait behind at most this many reads.
+_LIST_CONCURRENCY: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +91,23 @@ class LockInfo:
     votes: tuple[Vote, ...] = ()
     holders: tuple[Holder, ...] = ()
     result_ttl_left: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class LockListing:
+    """The result of `LockClient.list_locks`.
+
+    Args:
+        locks: The state of each lock that is held or has waiters, keyed and sorted by name.
+        is_complete: False if locks may be missing, because more than `limit` names matched or a
+            node is in `unreachable`.
+        unreachable: The error message for each Redis Cluster or Redlock node whose locks could not
+            be read, keyed by address.
+    """
+
+    locks: Mapping[str, LockInfo]
+    is_complete: bool
+    unreachable: Mapping[str, str]
 
 
 class LockInspector:
@@ -183,6 +210,43 @@ class LockInspector:
 
     def _translate_errors(self) -> AbstractContextManager[None]:
         return translate_errors(f"Request for lock {self._name!r} failed", name=self._name)
+
+
+async def list_locks(
+    get_runtime: Callable[[], ClientRuntime], pattern: str, *, limit: int, timeout: float
+) -> LockListing:
+    """Implement `LockClient.list_locks`."""
+    validate_name(pattern, "'pattern'")
+    validate_count("limit", limit, MAX_LIST_LIMIT)
+    if get_runtime().factory.plain_keys:
+        raise UnsupportedFeatureError(
+            "list_locks() cannot tell locks from other keys with 'plain_keys'; use Lock.inspect()"
+        )
+    with translate_errors("Listing locks failed", name=pattern):
+        listing = await get_runtime().backend.list_names(pattern, limit=limit, timeout=timeout)
+        locks, errors = {}, dict(listing.errors)
+        async for name, snapshot in read_in_batches(
+            listing.names, lambda name: get_runtime().backend.inspect(name, timeout=timeout)
+        ):
+            if snapshot.holders or snapshot.waiters:
+                locks[name] = _make_lock_info(snapshot)
+            elif snapshot.undecided:  # The Redlock nodes that failed may hold the deciding votes.
+                votes = _make_lock_info(snapshot).votes
+                errors |= {vote.node: vote.error for vote in votes if vote.error is not None}
+    return LockListing(locks, not (listing.is_truncated or errors), errors)
+
+
+async def read_in_batches(
+    names: Sequence[str], read: Callable[[str], Awaitable[_T]]
+) -> AsyncIterator[tuple[str, _T]]:
+    """Yield each name with the result of `read`, in order. An error leaves no read running."""
+    for offset in range(0, len(names), _LIST_CONCURRENCY):
+        batch = names[offset : offset + _LIST_CONCURRENCY]
+        results = await asyncio.gather(*map(read, batch), return_exceptions=True)
+        for name, result in zip(batch, results, strict=True):
+            if isinstance(result, BaseException):
+                raise result
+            yield name, result
 
 
 def _make_lock_info(snapshot: LockSnapshot) -> LockInfo:

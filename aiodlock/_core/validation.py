@@ -7,7 +7,7 @@ import numbers
 import re
 import warnings
 from datetime import timedelta
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal, SupportsFloat, TypeVar
 
 from . import clock
 
@@ -144,6 +144,9 @@ def validate_seconds(
         TypeError: `value` has another type. This includes bool and Decimal.
         ValueError: `value` is NaN or out of bounds.
     """
+    # Creating a lock calls this function, so accept the usual types without the slow checks below.
+    if (type(value) is int or type(value) is float) and minimum <= to_float(value) <= maximum:
+        return float(value)
     requirement = f"a number of seconds or a timedelta, and must be at least {minimum:g}"
     if maximum != math.inf:
         requirement += f" and at most {maximum:g}"
@@ -156,7 +159,7 @@ def validate_seconds(
     return number
 
 
-def to_float(value: numbers.Real) -> float:
+def to_float(value: SupportsFloat) -> float:
     """Convert `value` to a float, or return NaN if it is too large."""
     try:
         return float(value)
@@ -185,11 +188,14 @@ def validate_on_lost(on_lost: object) -> Literal["cancel", "raise"]:
     raise ValueError(f'on_lost must be "cancel" or "raise"; got {describe_value(on_lost)}')
 
 
-def validate_reentrant(reentrant: object) -> bool:
-    """Return `reentrant` if it is a bool."""
-    if not isinstance(reentrant, bool):
-        raise TypeError(f"reentrant must be True or False; got {describe_value(reentrant)}")
-    return reentrant
+def validate_count(parameter: str, value: object, maximum: int) -> int:
+    """Return `value` if it is an int from 1 to `maximum`, or raise TypeError or ValueError."""
+    requirement = f"'{parameter}' must be an int from 1 to {maximum}"
+    if not isinstance(value, int) or isinstance(value, bool):
+        raise TypeError(f"{requirement}; got {describe_value(value)}")
+    if not 1 <= value <= maximum:
+        raise ValueError(f"{requirement}; got {describe_value(value)}")
+    return int(value)
 
 
 def validate_min_hold(min_hold: object, max_hold: float | None) -> float | None:

@@ -14,9 +14,8 @@ from .._core.policy import LockPolicy
 from .._core.runtime import ClientRuntime
 from .._core.tasks import describe_current_owner, get_current_owner
 from .._core.tokens import Access
-from .._core.validation import describe_value
 
-_MAX_PERMITS: Final = 1_000_000_000
+MAX_PERMITS: Final = 1_000_000_000
 
 
 # Advice to include in the error when a task waits for a lock that it already holds. Each key is
@@ -109,13 +108,3 @@ class Semaphore(Lock):
     def permits(self) -> int:
         """The maximum number of concurrent holders, as passed to `LockClient.semaphore`."""
         return self._permits
-
-
-def validate_permits(permits: object) -> int:
-    """Return `permits` if it is an int in the allowed range, or raise TypeError or ValueError."""
-    requirement = f"'permits' must be an int from 1 to {_MAX_PERMITS}"
-    if not isinstance(permits, int) or isinstance(permits, bool):
-        raise TypeError(f"{requirement}; got {describe_value(permits)}")
-    if not 1 <= permits <= _MAX_PERMITS:
-        raise ValueError(f"{requirement}; got {describe_value(permits)}")
-    return int(permits)

@@ -18,7 +18,7 @@ try:
     import fastapi
 except ModuleNotFoundError:
     raise ImportError(
-        "aiodlock.fastapi requires FastAPI: pip install 'aiodlock[fastapi]'"
+        'aiodlock.fastapi requires FastAPI: pip install "aiodlock[fastapi]"'
     ) from None
 from fastapi import Depends, FastAPI, WebSocket
 from fastapi.requests import HTTPConnection

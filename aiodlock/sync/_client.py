@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, Self, TypedDict, TypeVa
 import aiodlock
 
 from .._backends.urls import UrlLike
-from .._client import get_factory, get_runtime
+from .._client import get_factory, get_runtime, validate_lock_options
 from .._core import background_loop
 from .._core.credentials import Password
 from .._core.events import Observer
+from .._core.inspection import DEFAULT_LIST_LIMIT, LockListing
 from .._core.options import BaseLockOptions
 from .._core.validation import LiteralName, warn_if_template
 from .._recipes.decorators import make_blocking_lock_decorator
@@ -291,10 +292,31 @@ class LockClient:
             ValueError: A template field is not a parameter of the decorated function, or an option
                 is out of range.
         """
-        self.lock("options are checked here", **options)
+        validate_lock_options(self._async_client, _forward(options))
         return make_blocking_lock_decorator(
             name, lambda text: self.lock(LiteralName(text), **options)
         )
+
+    def list_locks(self, pattern: str = "*", *, limit: int = DEFAULT_LIST_LIMIT) -> LockListing:
+        """Return the name and state of each lock that is held or has waiters.
+
+        Check `LockListing.is_complete` before you conclude that a lock is not in use. This method
+        only reads from the server, so it is safe to interrupt. See `aiodlock.LockClient.list_locks`
+        for its cost.
+
+        Args:
+            pattern: A shell-style pattern (`*`, `?`, `[abc]`, `[!abc]`) that the whole name must
+                match, of 1 to 512 UTF-8 bytes.
+            limit: The maximum number of locks to read, from 1 to 100,000.
+
+        Raises:
+            ServerUnreachableError: The server, or a majority of the Redlock nodes, did not respond.
+            PermissionDeniedError: The server denied a required command, such as `SCAN`.
+            RuntimeError: The client is closed.
+            TypeError, ValueError: An argument is invalid.
+            UnsupportedFeatureError: The client uses `plain_keys`.
+        """
+        return background_loop.run(lambda: self._async_client.list_locks(pattern, limit=limit))
 
     def close(self) -> None:
         """Close the client, releasing its locks and closing its connections.

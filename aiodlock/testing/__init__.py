@@ -36,7 +36,7 @@ __all__ = [
 async def memory_client(**options: Any) -> AsyncIterator[LockClient]:
     """Yield a client with an empty in-memory backend that lasts until the block ends.
 
-    Requires `pip install 'aiodlock[testing]'`.
+    Requires `pip install "aiodlock[testing]"`.
 
     Args:
         options: Keyword arguments for `LockClient.from_url`.

@@ -5,7 +5,7 @@ task that charges the invoice.
 
 Usage:
 
-    pip install 'path/to/aiodlock[fastapi,embedded]' celery uvicorn
+    pip install "path/to/aiodlock[fastapi,embedded]" celery uvicorn
     python fastapi_celery.py
 
 To start the two processes yourself, with Redis on localhost, run `uvicorn fastapi_celery:app` and

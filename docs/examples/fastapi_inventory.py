@@ -5,7 +5,7 @@ data is in a temporary SQLite database.
 
 Usage:
 
-    pip install 'path/to/aiodlock[fastapi,embedded]' uvicorn 'sqlalchemy[asyncio]' aiosqlite
+    pip install "path/to/aiodlock[fastapi,embedded]" uvicorn "sqlalchemy[asyncio]" aiosqlite
     python fastapi_inventory.py
 """
 

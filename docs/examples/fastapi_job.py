@@ -4,7 +4,7 @@ This program starts two instances and stops them one after the other.
 
 Usage:
 
-    pip install 'path/to/aiodlock[fastapi,embedded]' uvicorn
+    pip install "path/to/aiodlock[fastapi,embedded]" uvicorn
     python fastapi_job.py
 
 To start a single instance against your own server, run `uvicorn fastapi_job:app`.

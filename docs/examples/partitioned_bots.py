@@ -5,7 +5,7 @@ the bots are listed in a file instead of a database, and requests use plain TCP 
 
 Usage:
 
-    pip install 'path/to/aiodlock[embedded]'
+    pip install "path/to/aiodlock[embedded]"
     python partitioned_bots.py
 """
 

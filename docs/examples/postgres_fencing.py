@@ -5,7 +5,7 @@ It also creates the fence tables, which it leaves in place.
 
 Usage:
 
-    pip install 'path/to/aiodlock[embedded]' asyncpg
+    pip install "path/to/aiodlock[embedded]" asyncpg
     DATABASE_URL=postgresql://localhost/test python postgres_fencing.py
 """
 

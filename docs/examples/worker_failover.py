@@ -5,7 +5,7 @@ At the end, it shows that the database rejects the killed worker's fencing token
 
 Usage:
 
-    pip install 'path/to/aiodlock[embedded]'
+    pip install "path/to/aiodlock[embedded]"
     python worker_failover.py
 """
 

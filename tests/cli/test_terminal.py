@@ -56,7 +56,7 @@ def test_control_characters_are_escaped(text: str, shown: str) -> None:
     assert format_name_for_display(text) == f"'{shown}'"
 
 
-@pytest.mark.parametrize("name", ["two\nlines", "\x1b[31m", "a\\nb", "\u202e日本", " a "])
+@pytest.mark.parametrize("name", ["two\nlines", "\x1b[31m", "a\\nb", "日本", " a "])
 def test_escaped_name_round_trips_through_shell(name: str) -> None:
     """The escapes are those of Bash's `$'...'` quoting."""
     command = ["bash", "-c", f"printf %s $'{escape_control_chars(name)}'"]

@@ -47,7 +47,7 @@ def run_python(code: str) -> str:
 )
 def test_api_names_the_missing_extra(package: str, extra: str, code: str) -> None:
     stderr = run_python(f"sys.modules[{package!r}] = None; {code}")
-    assert stderr.endswith(f"pip install 'aiodlock[{extra}]'\n")
+    assert stderr.endswith(f'pip install "aiodlock[{extra}]"\n')
 
 
 @pytest.mark.deep
@@ -59,13 +59,13 @@ def test_cli_names_the_missing_extra(package: str, extra: str, command: str) -> 
         f"sys.modules[{package!r}] = None; from aiodlock._cli import main;"
         f"sys.exit(main({[name, '--url', f'{extra}://a', *rest]}))"
     )
-    assert f"pip install 'aiodlock[{extra}]'" in stderr
+    assert f'pip install "aiodlock[{extra}]"' in stderr
     assert "Traceback" not in stderr
 
 
 def test_pausing_postgres_names_the_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "psutil", None)
-    with pytest.raises(RuntimeError, match=re.escape("pip install 'aiodlock[testing]'")):
+    with pytest.raises(RuntimeError, match=re.escape('pip install "aiodlock[testing]"')):
         postgres_server().pause()
 
 
@@ -89,7 +89,7 @@ def test_client_rejects_redis_py_without_an_internal(
     assert str(error.value) == (
         f"redis-py 8.99.0 is not supported: aiodlock needs {name.replace(':', '.')}, "
         "which this version does not have. Install a different version of redis-py: "
-        "pip install 'redis>=5.2,<9,!=8.99.0'"
+        'pip install "redis>=5.2,<9,!=8.99.0"'
     )
 
 

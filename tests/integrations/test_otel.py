@@ -279,5 +279,5 @@ try:
 except ImportError as error:
     print(error)
 """
-    message = "aiodlock.otel requires OpenTelemetry: pip install 'aiodlock[otel]'\n"
+    message = 'aiodlock.otel requires OpenTelemetry: pip install "aiodlock[otel]"\n'
     assert processes.run_script(script) == (0, message, "")

@@ -230,7 +230,7 @@ except RuntimeError as error:
     print(error)
 """
     (message,) = await check_output("-c", program)
-    assert "pip install 'aiodlock[embedded]'" in message
+    assert 'pip install "aiodlock[embedded]"' in message
     assert "AIODLOCK_SERVER" in message
 
 

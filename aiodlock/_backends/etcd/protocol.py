@@ -25,7 +25,7 @@ try:
     import aiohttp
 except ModuleNotFoundError as missing:
     raise RuntimeError(
-        "The etcd backend requires aiohttp: pip install 'aiodlock[etcd]'"
+        'The etcd backend requires aiohttp: pip install "aiodlock[etcd]"'
     ) from missing
 
 HTTP_ERRORS: Final = (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError, ValueError)

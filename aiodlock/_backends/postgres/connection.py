@@ -66,7 +66,7 @@ class PostgresDatabase:
             # asyncpg 0.30 does not recognize `service`, and would connect to the default host.
             raise ValueError(
                 "The URL's 'service' parameter requires asyncpg 0.31 or newer, but "
-                f"{asyncpg.__version__} is installed. To upgrade, run: pip install 'asyncpg>=0.31'"
+                f'{asyncpg.__version__} is installed. To upgrade, run: pip install "asyncpg>=0.31"'
             )
         self._hosts = self._url.hosts
         self.address = f"postgresql://{','.join(self._hosts)}{self._url.path}"

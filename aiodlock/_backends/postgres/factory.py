@@ -10,7 +10,7 @@ try:
     from .connection import PostgresDatabase
 except ModuleNotFoundError as missing:
     raise RuntimeError(
-        "The PostgreSQL backend requires asyncpg: pip install 'aiodlock[postgres]'"
+        'The PostgreSQL backend requires asyncpg: pip install "aiodlock[postgres]"'
     ) from missing
 
 

@@ -103,7 +103,7 @@ def _make_unsupported_error(name: str, oldest: str) -> RuntimeError:
     return RuntimeError(
         f"redis-py {redis.__version__} is not supported: aiodlock needs {name}, which this version "
         "does not have. Install a different version of redis-py: "
-        f"pip install 'redis>={oldest},<9,!={redis.__version__}'"
+        f'pip install "redis>={oldest},<9,!={redis.__version__}"'
     )
 
 
@@ -117,7 +117,7 @@ def check_cluster_support() -> None:
     if tuple(map(int, redis.__version__.split(".")[:2])) < (7, 4):
         raise RuntimeError(
             f"Redis Cluster requires redis-py 7.4 or newer, found {redis.__version__}. "
-            "Upgrade it: pip install 'redis>=7.4,<9'"
+            'Upgrade it: pip install "redis>=7.4,<9"'
         )
     check_redis_py_internals(INTERNALS + CLUSTER_INTERNALS, oldest="7.4")
 

@@ -336,7 +336,7 @@ def _create_memory_client(server_name: str) -> Redis:
         from fakeredis import FakeAsyncRedis, FakeServer
     except ImportError:
         raise RuntimeError(
-            "memory:// requires fakeredis: pip install 'aiodlock[testing]'"
+            'memory:// requires fakeredis: pip install "aiodlock[testing]"'
         ) from None
     server = _memory_servers.get(server_name) if server_name else None
     if server is None:

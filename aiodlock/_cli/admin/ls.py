@@ -25,23 +25,18 @@ from aiodlock._cli.admin.formatting import (
 )
 from aiodlock._cli.admin.queries import (
     AdminClient,
-    LockListing,
+    Listing,
     list_locks_and_partitions,
     open_admin_client,
 )
-from aiodlock._cli.options import (
-    add_common_options,
-    get_urls,
-    parse_duration,
-)
+from aiodlock._cli.options import add_common_options, get_urls, parse_duration
 from aiodlock._cli.terminal import escape_control_chars, format_name_for_display, format_table
+from aiodlock._core.inspection import DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT
 
 if TYPE_CHECKING:
     from rich.console import ConsoleDimensions
 
 _DEFAULT_WATCH_INTERVAL_S: Final = 2.0
-_DEFAULT_LIMIT: Final = 1000
-_MAX_LIMIT: Final = 100_000
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -72,9 +67,9 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     parser.add_argument(
         "--limit",
         type=_parse_limit,
-        default=_DEFAULT_LIMIT,
+        default=DEFAULT_LIST_LIMIT,
         metavar="N",
-        help=f"list at most N locks; N must be from 1 to {_MAX_LIMIT} (default: %(default)s)",
+        help=f"list at most N locks; N must be from 1 to {MAX_LIST_LIMIT} (default: %(default)s)",
     )
     parser.add_argument(
         "--watch",
@@ -93,8 +88,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 def _parse_limit(text: str) -> int:
     value = int(text)
-    if not 1 <= value <= _MAX_LIMIT:
-        raise argparse.ArgumentTypeError(f"must be from 1 to {_MAX_LIMIT}, got {text}")
+    if not 1 <= value <= MAX_LIST_LIMIT:
+        raise argparse.ArgumentTypeError(f"must be from 1 to {MAX_LIST_LIMIT}, got {text}")
     return value
 
 
@@ -108,8 +103,8 @@ def _parse_interval(text: str) -> float:
 async def _run(args: argparse.Namespace) -> int:
     async with open_admin_client(args) as admin:
         if args.watch is not None:
-            with _cancel_on_signal() as stopped, _open_watch_display(args) as show:
-                await _watch(admin, args, stopped, show)
+            with _cancel_on_signal() as task, _open_watch_display(args) as show:
+                await _watch(admin, args, task, show)
             return 0
         listing = await list_locks_and_partitions(admin, args.pattern, limit=args.limit)
     if args.json:
@@ -124,10 +119,10 @@ async def _run(args: argparse.Namespace) -> int:
 async def _watch(
     admin: AdminClient,
     args: argparse.Namespace,
-    stopped: asyncio.Event,
-    show: Callable[[LockListing, str], None],
+    task: asyncio.Task[Any],
+    show: Callable[[Listing, str], None],
 ) -> None:
-    """Refresh and display the list of locks until `stopped` is set.
+    """Refresh and display the list of locks until `task`, the current task, is cancelled.
 
     If the first query cannot reach the server, this function raises the error. If the server
     becomes unreachable later, the previous list is displayed together with the error message.
@@ -135,7 +130,7 @@ async def _watch(
     listing = await list_locks_and_partitions(admin, args.pattern, limit=args.limit)
     error_message = ""
     elapsed = 0.0
-    while not stopped.is_set():
+    while not task.cancelling():
         show(listing, error_message)
         # Sleep for at least as long as the last query took. This limits the load on a server that
         # has many keys to scan.
@@ -150,32 +145,29 @@ async def _watch(
 
 
 @contextlib.contextmanager
-def _cancel_on_signal() -> Iterator[asyncio.Event]:
+def _cancel_on_signal() -> Iterator[asyncio.Task[Any]]:
     """Cancel the `with` block on SIGINT or SIGTERM, and suppress the resulting `CancelledError`.
 
-    The signal also sets the yielded event. The caller must check this event, because redis-py
+    Yields the current task. The caller must check its `cancelling()` method, because redis-py
     occasionally swallows cancellation on Python 3.11.
     """
-    loop, task, stopped = asyncio.get_running_loop(), asyncio.current_task(), asyncio.Event()
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
-
-    def on_signal() -> None:
-        stopped.set()
-        task.cancel()
-
-    for signum in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(signum, on_signal)
+    # On Windows, loops have no signal handlers, but `asyncio.run` cancels the task on Ctrl-C.
+    signums = () if sys.platform == "win32" else (signal.SIGINT, signal.SIGTERM)
+    for signum in signums:
+        loop.add_signal_handler(signum, task.cancel)
     try:
-        yield stopped
+        yield task
     except asyncio.CancelledError:
         task.uncancel()
     finally:
-        for signum in (signal.SIGINT, signal.SIGTERM):
+        for signum in signums:
             loop.remove_signal_handler(signum)
 
 
 @contextlib.contextmanager
-def _open_watch_display(args: argparse.Namespace) -> Iterator[Callable[[LockListing, str], None]]:
+def _open_watch_display(args: argparse.Namespace) -> Iterator[Callable[[Listing, str], None]]:
     """Yield a function that displays a list of locks.
 
     In a terminal, each call redraws the screen. With `--json`, or if stdout is a file or a pipe,
@@ -188,7 +180,7 @@ def _open_watch_display(args: argparse.Namespace) -> Iterator[Callable[[LockList
     console = Console()
     live = Live(console=console, screen=True, auto_refresh=False)
 
-    def append(listing: LockListing, error_message: str) -> None:
+    def append(listing: Listing, error_message: str) -> None:
         if args.json:
             print_json(
                 _listing_to_json(listing, args) | {"error": error_message or None}, indent=None
@@ -202,7 +194,7 @@ def _open_watch_display(args: argparse.Namespace) -> Iterator[Callable[[LockList
                 flush=True,
             )
 
-    def redraw(listing: LockListing, error_message: str) -> None:
+    def redraw(listing: Listing, error_message: str) -> None:
         lines = _fit_to_screen(_format_heading(listing, error_message, args), listing, console.size)
         live.update(Text("\n".join(lines), no_wrap=True, overflow="ellipsis"), refresh=True)
 
@@ -218,7 +210,7 @@ def _open_watch_display(args: argparse.Namespace) -> Iterator[Callable[[LockList
         yield redraw
 
 
-def _fit_to_screen(heading: list[str], listing: LockListing, size: ConsoleDimensions) -> list[str]:
+def _fit_to_screen(heading: list[str], listing: Listing, size: ConsoleDimensions) -> list[str]:
     """Return as many lines of the heading and the listing as fit on the screen.
 
     To save time, at most one screenful of rows is formatted for each table.
@@ -233,7 +225,7 @@ def _fit_to_screen(heading: list[str], listing: LockListing, size: ConsoleDimens
 
 
 def _format_listing(
-    listing: LockListing, columns: int | None = None, max_rows: int | None = None
+    listing: Listing, columns: int | None = None, max_rows: int | None = None
 ) -> list[str]:
     rows = [build_lock_row(report) for report in listing.reports[:max_rows]]
     lock_lines = format_table(
@@ -242,9 +234,7 @@ def _format_listing(
     return format_assignments(listing.assignments[:max_rows], columns) + lock_lines
 
 
-def _format_heading(
-    listing: LockListing, error_message: str, args: argparse.Namespace
-) -> list[str]:
+def _format_heading(listing: Listing, error_message: str, args: argparse.Namespace) -> list[str]:
     servers = ", ".join(map(get_server_address, get_urls(args)))
     pattern = escape_control_chars(args.prefix + args.pattern)
     title = f"{time.strftime('%H:%M:%S')}  {servers}  {pattern}"
@@ -256,13 +246,13 @@ def _format_heading(
     return [title, *_format_notes(listing, args)]
 
 
-def _format_notes(listing: LockListing, args: argparse.Namespace) -> list[str]:
+def _format_notes(listing: Listing, args: argparse.Namespace) -> list[str]:
     """Return notes about unreachable nodes and about a truncated or empty listing."""
     notes = [
         f"{node} is unreachable: {escape_control_chars(reason)}"
         for node, reason in listing.unreachable.items()
     ]
-    if not listing.is_complete:
+    if listing.is_truncated:
         notes.append(
             f"more than {args.limit} locks match; use a more specific PATTERN or increase --limit"
         )
@@ -271,12 +261,12 @@ def _format_notes(listing: LockListing, args: argparse.Namespace) -> list[str]:
     return notes
 
 
-def _listing_to_json(listing: LockListing, args: argparse.Namespace) -> dict[str, Any]:
+def _listing_to_json(listing: Listing, args: argparse.Namespace) -> dict[str, Any]:
     return {
         "timestamp": time.time(),
         "prefix": args.prefix,
         "pattern": args.pattern,
-        "is_complete": listing.is_complete,
+        "is_complete": not (listing.is_truncated or listing.unreachable),
         "unreachable": listing.unreachable,
         "locks": [report_to_json(report) for report in listing.reports],
         "partitions": listing.assignments,

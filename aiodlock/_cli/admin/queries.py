@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import glob
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import Final
 
 from aiodlock import LockClient, LockError, PermissionDeniedError, QuorumError, WrongLockTypeError
 from aiodlock._backends import get_server_address
@@ -27,25 +25,23 @@ from aiodlock._cli.options import (
 )
 from aiodlock._client import get_factory
 from aiodlock._core.errors import NoMajorityError, TransientError
+from aiodlock._core.inspection import MAX_LIST_LIMIT, read_in_batches
 from aiodlock._core.records import GraceStatus
-
-_INSPECT_CONCURRENCY: Final = 8
-_MAX_PARTITION_ITEMS: Final = 100_000
 
 
 @dataclass(frozen=True, slots=True)
-class LockListing:
+class Listing:
     """The locks that are held or have waiters, sorted by name.
 
     Attributes:
         reports: The state of each lock.
-        is_complete: False if more locks matched than the limit allowed.
+        is_truncated: Whether more locks matched than the limit allowed.
         unreachable: The error message for each node whose locks could not be listed.
         assignments: The members and items of each listed partition group.
     """
 
     reports: tuple[LockReport, ...]
-    is_complete: bool
+    is_truncated: bool
     unreachable: Mapping[str, str]
     assignments: tuple[PartitionAssignment, ...] = ()
 
@@ -85,7 +81,7 @@ class AdminClient:
             return await get_backend(self.locks).inspect_grace(timeout=self._timeout)
         return None
 
-    async def fetch_listing(self, pattern: str, limit: int) -> LockListing:
+    async def fetch_listing(self, pattern: str, limit: int) -> Listing:
         """Return the state of up to `limit` locks whose names match `pattern`.
 
         Raises:
@@ -96,15 +92,9 @@ class AdminClient:
             names, is_truncated, errors = await get_backend(self.locks).list_names(
                 pattern, limit=limit, timeout=self._timeout
             )
-        reports: list[LockReport] = []
-        for offset in range(0, len(names), _INSPECT_CONCURRENCY):
-            batch = map(self.fetch_report, names[offset : offset + _INSPECT_CONCURRENCY])
-            for report in await asyncio.gather(*batch, return_exceptions=True):
-                if isinstance(report, BaseException):
-                    raise report
-                if not report.is_unused:
-                    reports.append(report)
-        return LockListing(tuple(reports), is_complete=not is_truncated, unreachable=errors)
+        reports = read_in_batches(names, self.fetch_report)
+        in_use = [report async for _, report in reports if not report.is_unused]
+        return Listing(tuple(in_use), is_truncated, errors)
 
     @property
     def _timeout(self) -> float:
@@ -151,7 +141,7 @@ async def fetch_full_report(args: argparse.Namespace) -> LockReport:
         return replace(await admin.fetch_report(args.name), grace=await admin.fetch_grace())
 
 
-async def list_locks_and_partitions(admin: AdminClient, pattern: str, *, limit: int) -> LockListing:
+async def list_locks_and_partitions(admin: AdminClient, pattern: str, *, limit: int) -> Listing:
     """List the matching locks. For a partition group, also list which member holds each item.
 
     Args:
@@ -170,9 +160,9 @@ async def list_locks_and_partitions(admin: AdminClient, pattern: str, *, limit: 
         # Each item of a partition group has its own lock, named "GROUP:ITEM". If `pattern` ends
         # with "*" and the listing was not truncated, the listing already includes these locks.
         # Otherwise, fetch them separately.
-        if not (listing.is_complete and pattern.endswith("*")):
+        if listing.is_truncated or not pattern.endswith("*"):
             group_listing = await admin.fetch_listing(
-                f"{glob.escape(group.name)}:*", _MAX_PARTITION_ITEMS
+                f"{glob.escape(group.name)}:*", MAX_LIST_LIMIT
             )
         assignments += build_partition_assignments(group, group_listing.reports)
     return replace(listing, assignments=tuple(assignments))

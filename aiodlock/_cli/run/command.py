@@ -224,7 +224,7 @@ def _add_lock_type_options(parser: argparse.ArgumentParser) -> None:
 
 def _run(args: argparse.Namespace) -> int:
     if not _IS_SUPPORTED:
-        raise UsageError("`aiodlock run` requires Linux or macOS")
+        raise UsageError("`aiodlock run` requires Linux or macOS. On Windows, run it in WSL.")
     command = _parse_command(args)
     client = create_client_from_args(args, failover_grace=args.failover_grace)
     try:

@@ -224,7 +224,7 @@ class ChildProcess:
         elif pid:
             code = os.waitstatus_to_exitcode(status)
             self.exit_status.set_result(code if code >= 0 else 128 - code)
-        elif self._is_monitored:
+        elif self._is_monitored and hasattr(os, "waitid"):  # macOS lacks it before Python 3.13.
             # Check whether the monitor has exited. Its PID is also the ID of the command's process
             # group, so do not reap it (WNOWAIT). Reaping would let the system reuse that ID.
             wait_flags = os.WEXITED | os.WNOHANG | os.WNOWAIT

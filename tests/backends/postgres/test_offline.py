@@ -66,4 +66,4 @@ def test_asyncpg_is_required_only_for_connecting() -> None:
     code, stdout, stderr = run_script(program)
     assert code == 0, stderr
     assert "CREATE TABLE" in stdout
-    assert "pip install 'aiodlock[postgres]'" in stderr
+    assert 'pip install "aiodlock[postgres]"' in stderr
