@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import sys
 import zipfile
 from datetime import UTC, datetime
 from pathlib import Path
@@ -27,6 +28,24 @@ CLUSTER_TESTS_FOR_OLDEST = [
     "tests/backends/redis/test_cluster.py::test_lease_and_queue_survive_failover",
     "tests/backends/redis/test_cluster.py::test_lock_on_frozen_primary_is_acquired_after_failover",
 ]
+TESTS_FOR_WINDOWS = [
+    "README.md",
+    "tests/cli/test_platforms.py",
+    "tests/contract/test_redis.py",
+    "tests/core/test_listing.py",
+    "tests/docs/test_readme.py",
+    "tests/sync/test_api.py",
+]
+# The code in these modules is unreachable on Windows, where it is refused beforehand.
+POSIX_ONLY_MODULES = r"_cli/run/(parent_monitor|process|signals)\.py|testing/_(postgres|redis)\.py"
+RUN_WITH_SERVER = """
+import os, subprocess, sys
+from aiodlock.testing import lock_server
+
+with lock_server() as server:
+    os.environ["AIODLOCK_TEST_REDIS_PORT"] = str(server.port)
+    sys.exit(subprocess.call(sys.argv[1:]))
+"""
 CHECK_OLD_FASTAPI_IS_REJECTED = """
 try:
     import aiodlock.fastapi
@@ -81,9 +100,13 @@ def lint(session: nox.Session) -> None:
 
 @nox.session(python=PYTHONS[0])
 def typing(session: nox.Session) -> None:
-    """Run mypy in strict mode."""
+    """Run mypy in strict mode, and check the package for macOS and Windows too."""
     install(session, "deep", "tools")
     session.run("mypy")
+    # The checks for a platform make the code for the others unreachable.
+    options = ("--no-warn-unreachable", "--follow-imports=silent", "aiodlock")
+    session.run("mypy", "--platform=darwin", *options)
+    session.run("mypy", "--platform=win32", f"--exclude={POSIX_ONLY_MODULES}", *options)
 
 
 @nox.session(python=PYTHONS[0])
@@ -95,8 +118,9 @@ def layers(session: nox.Session) -> None:
 
 @nox.session(python=PYTHONS[0])
 def workflow(session: nox.Session) -> None:
-    """Check the GitHub Actions workflow with actionlint. Requires micromamba."""
-    session.run(install_program(session, "actionlint"), ".github/workflows/ci.yml", external=True)
+    """Check the GitHub Actions workflows with actionlint. Requires micromamba."""
+    workflows = sorted(Path(".github/workflows").glob("*.yml"))
+    session.run(install_program(session, "actionlint"), *workflows, external=True)
 
 
 @nox.session(python=PYTHONS[0])
@@ -134,6 +158,19 @@ def tests(session: nox.Session) -> None:
     session.env.update(CFLAGS="-O0 -g0", LUPA_NO_LUAJIT="true")
     install(session)
     session.run("pytest", *session.posargs)
+
+
+@nox.session(default=False)
+def windows(session: nox.Session) -> None:
+    """Run the tests for Windows. On Linux, run them under Wine, against a Linux server."""
+    python: tuple[str, ...] = ("python",)
+    if sys.platform == "win32":
+        install(session)
+    else:
+        session.install("-e", ".[embedded]")
+        python = ("python", "-c", RUN_WITH_SERVER, ".ci/wine")
+    session.run(*python, "-m", "pytest", "--collect-only", "-qq")
+    session.run(*python, "-m", "pytest", *(session.posargs or TESTS_FOR_WINDOWS))
 
 
 @nox.session(python=PYTHONS[0])

@@ -71,7 +71,7 @@ def _exit_on_signals() -> Iterator[None]:
     # Do not install a handler for a signal that is already ignored, such as SIGHUP under nohup.
     previous_handlers = {
         signum: handler
-        for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+        for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)  # type: ignore[attr-defined, unused-ignore]
         if (handler := signal.getsignal(signum)) is not signal.SIG_IGN
     }
     is_exiting = False

@@ -297,7 +297,7 @@ class _BackgroundLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         super().__init__()
         self._submitted: deque[Callable[[], None]] = deque()
-        if hasattr(os, "eventfd"):  # Linux only.
+        if sys.platform == "linux" and hasattr(os, "eventfd"):
             self._event_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
             self.add_reader(self._event_fd, self._run_submitted, self._event_fd)
 
@@ -318,12 +318,12 @@ class _BackgroundLoop(asyncio.SelectorEventLoop):
             self.call_soon_threadsafe(callback)
         else:
             self._submitted.append(callback)
-            os.eventfd_write(self._event_fd, 1)
+            os.eventfd_write(self._event_fd, 1)  # type: ignore[attr-defined, unused-ignore]
 
     def _run_submitted(self, event_fd: int) -> None:
         # Reset the eventfd before running the callbacks. Resetting it afterwards could erase the
         # wake-up signal for a callback that another thread has just submitted.
-        os.eventfd_read(event_fd)
+        os.eventfd_read(event_fd)  # type: ignore[attr-defined, unused-ignore]
         while self._submitted:
             self._submitted.popleft()()
 

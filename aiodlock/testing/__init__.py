@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Iterator
-from typing import Any
+from datetime import timedelta
+from typing import Unpack
 
 from aiodlock import LockClient
 from aiodlock._client import get_runtime
+from aiodlock.sync._client import UrlOptions
 
 from ._faults import lose_lease, paused, server_unreachable
 from ._postgres import postgres_server
@@ -32,8 +34,12 @@ __all__ = [
 ]
 
 
+class _MemoryOptions(UrlOptions, total=False):
+    max_stall: float | timedelta | None
+
+
 @contextlib.asynccontextmanager
-async def memory_client(**options: Any) -> AsyncIterator[LockClient]:
+async def memory_client(**options: Unpack[_MemoryOptions]) -> AsyncIterator[LockClient]:
     """Yield a client with an empty in-memory backend that lasts until the block ends.
 
     Requires `pip install "aiodlock[testing]"`.

@@ -110,12 +110,16 @@ async def test_ls_skips_unresponsive_cluster_primary(cluster: LocalCluster, cli:
     paused.pause()
     try:
         result = await cli("ls", "--url", cluster.url)
+        async with LockClient.from_url(cluster.url, request_timeout=4) as locks:
+            listing = await locks.list_locks()
     finally:
         paused.resume()
         await cluster.wait_healthy()
     assert result.code == 0
     assert name in result.out
     assert f"127.0.0.1:{paused.port} is unreachable" in result.err
+    assert name in listing.locks
+    assert (listing.is_complete, list(listing.unreachable)) == (False, [f"127.0.0.1:{paused.port}"])
 
 
 # Quorum
@@ -162,6 +166,7 @@ async def test_ls_and_show_tolerate_dead_quorum_minority(
     listed, shown = await quorum_cli("ls"), await quorum_cli("show", "n", "--json")
     assert "1795992912345678" in listed.out
     assert f"127.0.0.1:{nodes.servers[2].port} is unreachable" in listed.err
+    assert (await quorum_cli("ls", "--json")).json["is_complete"] is False
     assert shown.json["held"] is True
     assert [node["error"] is None for node in shown.json["nodes"]] == [True, True, False]
 

@@ -36,6 +36,7 @@ from aiodlock import (
     Lock,
     LockClient,
     LockInfo,
+    LockListing,
     LockTimeoutError,
     LostReason,
 )
@@ -745,6 +746,43 @@ async def inspect_reports_holder(harness: BackendHarness) -> None:
         )
         assert info.ttl_left is not None
         assert 20 < lease.remaining < info.ttl_left <= 30
+
+
+@connection_case
+async def list_locks_reports_locks_in_use(harness: BackendHarness) -> None:
+    """The listing has each held lock with its waiters, and no released lock."""
+    client, other_client = await new_client_pair(harness)
+    assert await other_client.list_locks() == LockListing({}, is_complete=True, unreachable={})
+    async with client.lock("released").acquire(wait_timeout=5):
+        pass
+    unusual = "订单/{1}%*"
+    async with client.lock(unusual).acquire(wait_timeout=5):
+        async with client.lock("a").acquire(wait_timeout=5) as lease:
+            waiting = asyncio.create_task(other_client.lock("a").acquire(wait_timeout=20))
+            await wait_until(lambda: has_waiters(other_client, 1))
+            listing = await other_client.list_locks()
+        await (await waiting).release()
+    assert (list(listing.locks), listing.is_complete) == (["a", unusual], True)
+    info = listing.locks["a"]
+    assert (info.held, info.holder, info.waiters) == (True, lease.holder, int(has_queue(client)))
+    assert info.fencing_token == lease.fencing_token
+    assert lease.owner_token not in repr(listing)
+
+
+@contract_case
+async def list_locks_applies_pattern_prefix_and_limit(harness: BackendHarness) -> None:
+    """A listing that the limit cut short is marked as incomplete."""
+    client, other_client = await new_client_pair(harness)
+    names = [f"job:{index}" for index in range(10)]
+    leases = [await client.lock(name).acquire(wait_timeout=5) for name in [*names, "other"]]
+    for pattern, expected in {"job:*": names, "*:[12]": names[1:3], "job": []}.items():
+        listing = await other_client.list_locks(pattern, limit=10)
+        assert (list(listing.locks), listing.is_complete) == (expected, True)
+    listing = await other_client.list_locks("job:*", limit=9)
+    assert (len(listing.locks), listing.is_complete, listing.unreachable) == (9, False, {})
+    assert (await (await harness.new_client(prefix="other:")).list_locks()).locks == {}
+    for lease in leases:
+        await lease.release()
 
 
 @connection_case

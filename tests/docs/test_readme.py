@@ -11,7 +11,7 @@ from fastapi.testclient import TestClient
 
 from aiodlock import LockClient
 from aiodlock.testing import LockServer
-from conftest import DOCS_REDIS_URL
+from conftest import QUICKSTART_REDIS_URL
 from tests.support.processes.base import ROOT, check_output, extract_code_blocks
 
 pytestmark = pytest.mark.realtime
@@ -21,7 +21,7 @@ BUY_PATH = "/items/1/buy"
 
 def load_example(heading: str, server: LockServer) -> str:
     (source,) = extract_code_blocks("../README.md", heading)
-    return source.replace(DOCS_REDIS_URL, server.url)
+    return source.replace(QUICKSTART_REDIS_URL, server.url)
 
 
 async def test_try_lock_example_gives_up_while_lock_is_held(server: LockServer) -> None:
@@ -39,7 +39,9 @@ def test_fastapi_example_sells_exactly_its_stock(
     server: LockServer, tmp_path: Path, page: str, heading: str
 ) -> None:
     (source,) = extract_code_blocks(f"../{page}", heading)
-    source = source.replace(DOCS_REDIS_URL, server.url).replace("shop.db", f"{tmp_path}/shop.db")
+    source = source.replace(QUICKSTART_REDIS_URL, server.url).replace(
+        "shop.db", f"{tmp_path}/shop.db"
+    )
     namespace: dict[str, Any] = {"__name__": "__main__"}
     exec(compile(source, page, "exec", dont_inherit=True), namespace)
     with TestClient(namespace["app"]) as client, ThreadPoolExecutor(5) as pool:

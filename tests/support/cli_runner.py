@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import io
 import json
 import logging
 import os
-import pty
 import struct
 import sys
-import termios
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any, NamedTuple, Self, cast
@@ -78,6 +75,7 @@ class PseudoTerminal:
         """The output after the last `expect` match."""
 
     async def __aenter__(self) -> Self:
+        fcntl, pty, termios = map(pytest.importorskip, ("fcntl", "pty", "termios"))
         self._fd, child_fd = pty.openpty()
         fcntl.ioctl(child_fd, termios.TIOCSWINSZ, self._size)
         self.process = await asyncio.create_subprocess_exec(

@@ -38,6 +38,14 @@ def steal(locks: LockClient, lease: Lease) -> None:
         lease.extend()
 
 
+def test_list_locks_passes_on_pattern_and_limit(locks: LockClient) -> None:
+    with locks.lock("a:1") as lease, locks.read_lock("a:2"), locks.lock("b"):
+        listing = locks.list_locks("a:*")
+        assert (list(listing.locks), listing.is_complete) == (["a:1", "a:2"], True)
+        assert listing.locks["a:1"].holder == lease.holder
+        assert not locks.list_locks(limit=2).is_complete
+
+
 def test_lease_describes_the_acquisition(locks: LockClient) -> None:
     lock = locks.lock("a", ttl=40)
     assert (lock.name, lock.ttl, repr(lock)) == ("a", 40, "<Lock 'a' ttl=40>")

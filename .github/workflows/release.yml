@@ -1,0 +1,46 @@
+name: Release
+
+on:
+  push:
+    tags: ["[0-9]+.[0-9]+*"]
+
+permissions: {}
+
+jobs:
+  build:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: astral-sh/setup-uv@v7
+        with:
+          enable-cache: false # Other workflows can write to the cache.
+      - name: Check that the tag is the package's version
+        run: test "$(uv version --short)" = "$GITHUB_REF_NAME"
+      - run: uv build
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist
+          path: dist/
+          if-no-files-found: error
+      # Test after the upload, so that the test dependencies cannot change the distributions.
+      - run: uv run pytest
+
+  # Only this job may publish, and it runs none of the project's code or dependencies.
+  publish:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    environment: pypi
+    permissions:
+      id-token: write # For trusted publishing.
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: dist
+          path: dist/
+      - uses: pypa/gh-action-pypi-publish@release/v1
