@@ -28,9 +28,54 @@ jobs:
           - deep
     steps:
       - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
       - uses: astral-sh/setup-uv@v7
       - uses: mamba-org/setup-micromamba@v2
-      - run: source .ci/install-servers && uv run --group tools nox -s ${{ matrix.sessions }}
+      - env:
+          SESSIONS: ${{ matrix.sessions }}
+        run: |
+          read -ra sessions <<<"$SESSIONS"
+          if [[ "$SESSIONS" != lint* ]]; then
+            source .ci/install-servers
+          fi
+          uv run --group tools nox -s "${sessions[@]}"
+
+  platforms:
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-15, macos-15-intel, ubuntu-24.04-arm]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: astral-sh/setup-uv@v7
+      - run: uv run pytest
+      - run: uv run aiodlock demo
+
+  # Windows has no Redis server, so the tests that need one run only under Wine.
+  windows:
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [windows-2025, ubuntu-24.04]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: astral-sh/setup-uv@v7
+      - if: runner.os == 'Linux'
+        uses: mamba-org/setup-micromamba@v2
+      - if: runner.os == 'Linux'
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes --no-install-recommends wine wine64 binutils
+      - run: uv run --group tools nox -s windows
 
   weekly:
     if: github.event_name == 'schedule'
@@ -38,6 +83,10 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
       - uses: astral-sh/setup-uv@v7
       - uses: mamba-org/setup-micromamba@v2
-      - run: source .ci/install-servers && uv run --group tools nox -s newest servers mutation
+      - run: |
+          source .ci/install-servers
+          uv run --group tools nox -s newest servers mutation

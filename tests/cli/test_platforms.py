@@ -124,7 +124,7 @@ def test_demo_runs_against_a_given_server(url: str) -> None:
 @ON_WINDOWS
 @pytest.mark.parametrize(
     ("argv", "expected"),
-    [(["completion", "bash"], "complete "), (["postgres", "--sql"], "CREATE TABLE")],
+    [(["completion", "bash"], "complete "), (["postgres", "sql"], "CREATE TABLE")],
     ids=["completion", "postgres"],
 )
 def test_command_prints_its_script(argv: list[str], expected: str) -> None:

@@ -57,7 +57,7 @@ def list_durations() -> Iterator[tuple[str, str, str]]:
             p.name: p.annotation for p in inspect.signature(function).parameters.values()
         }
         if match := re.fullmatch(r"Unpack\[(\w+)]", str(annotations.get("options"))):
-            annotations |= function.__globals__[match[1]].__annotations__
+            annotations |= inspect.unwrap(function).__globals__[match[1]].__annotations__
         for parameter, annotation in annotations.items():
             if re.search(r"\bfloat\b", str(annotation)) and parameter not in NOT_DURATIONS:
                 yield path, parameter, str(annotation)

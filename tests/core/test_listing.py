@@ -69,6 +69,12 @@ async def test_simulated_outage_applies_to_listing(locks: LockClient) -> None:
             await locks.list_locks()
 
 
+async def test_lock_with_only_waiters_is_listed(locks: LockClient, redis: Redis) -> None:
+    await redis.zadd("aiodlock:{a}:queue", {TOKEN_A: 1})
+    info = (await locks.list_locks()).locks["a"]
+    assert (info.held, info.waiters) == (False, 1)
+
+
 async def test_key_that_is_not_a_lock_is_omitted(locks: LockClient, redis: Redis) -> None:
     await redis.hset("aiodlock:{a}", "field", "value")
     assert await locks.list_locks() == LockListing({}, is_complete=True, unreachable={})

@@ -116,10 +116,10 @@ class WorkerProcess:
         await wait_until(lambda: self._is_ready or self._reader.done(), PROCESS_TIMEOUT_S)
         assert self._is_ready, "the worker exited during startup"
 
-    async def stop(self, signum: int = signal.SIGKILL) -> int:
-        """Send a signal, read the remaining output, and return the exit code."""
+    async def stop(self, signum: int | None = None) -> int:
+        """Send a signal (default: SIGKILL), read the remaining output, and return the exit code."""
         if self.is_running:
-            self.process.send_signal(signum)
+            self.process.send_signal(signum or signal.SIGKILL)
         await self._reader
         return await self.process.wait()
 
