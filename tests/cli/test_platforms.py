@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
 import sys
 from collections.abc import Iterator
 
@@ -11,7 +12,7 @@ import pytest
 
 from aiodlock.sync import LockClient
 from aiodlock.testing import LockServer
-from tests.support.cli_runner import run_main
+from tests.support.cli_runner import PROGRAM, run_main
 from tests.support.processes.base import ROOT, run_python
 
 pytestmark = pytest.mark.realtime
@@ -116,9 +117,11 @@ def test_json_output_has_the_exact_name(url: str) -> None:
 
 
 @ON_WINDOWS
-def test_demo_runs_against_a_given_server(url: str) -> None:
-    code, out, err = run_piped("-m", "aiodlock", "demo", "--duration", "10", "--url", url)
-    assert code == 0, out + err
+@pytest.mark.timeout(600)  # The demo starts many interpreters, and has its own time limits.
+def test_demo_runs_against_a_given_server(server: LockServer) -> None:
+    command = [*PROGRAM, "demo", "--duration", "10", "--url", server.url]
+    done = subprocess.run(command, check=False, capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, ""), done.stdout
 
 
 @ON_WINDOWS

@@ -1096,11 +1096,12 @@ async def cron_job_stores_no_more_after_many_ticks(harness: BackendHarness) -> N
             await locks.run_job("a", work, cron="* * * * *")
         await finish_cleanup(locks)
 
-    for minute in range(6):
+    minutes = range(10_000, 10_006)  # Windows rejects the times just before 1970.
+    for minute in minutes:
         for locks in clients[:: (-1) ** minute]:
             await run_until_idle(locks, minute * 60)
         sizes.append(len(await harness.leftovers(ignore_tombstones=True)))
-    assert ticks == [minute * 60 for minute in range(6)]
+    assert ticks == [minute * 60 for minute in minutes]
     assert set(sizes[1:]) == {2 * sizes[0]}
     assert min(await harness.get_all_ttls_s()) > 0
 

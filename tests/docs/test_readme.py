@@ -40,7 +40,7 @@ def test_fastapi_example_sells_exactly_its_stock(
 ) -> None:
     (source,) = extract_code_blocks(f"../{page}", heading)
     source = source.replace(QUICKSTART_REDIS_URL, server.url).replace(
-        "shop.db", f"{tmp_path}/shop.db"
+        "shop.db", (tmp_path / "shop.db").as_posix()
     )
     namespace: dict[str, Any] = {"__name__": "__main__"}
     exec(compile(source, page, "exec", dont_inherit=True), namespace)

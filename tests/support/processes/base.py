@@ -61,7 +61,10 @@ class PythonProcess:
     def kill(self) -> None:
         """Send SIGKILL to the process and its children, so that they cannot clean up."""
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(self.process.pid, signal.SIGKILL)
+            if sys.platform == "win32":  # It has no process groups.
+                self.process.kill()
+            else:
+                os.killpg(self.process.pid, signal.SIGKILL)
 
     async def expect_line(self, text: str) -> str:
         """Return the next line that contains `text`. Fail if none arrives in time."""
@@ -82,7 +85,7 @@ class PythonProcess:
         """Yield the remaining output lines, and append each to `lines`."""
         assert self.process.stdout is not None
         while line := (await self.process.stdout.readline()).decode():
-            self.lines.append(line.rstrip("\n"))
+            self.lines.append(line.removesuffix(os.linesep))
             yield self.lines[-1]
 
     @property
