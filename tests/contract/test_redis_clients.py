@@ -102,9 +102,9 @@ async def over_tls(shared_servers: SharedServers) -> AsyncIterator[RedisHarness]
 
 @asynccontextmanager
 async def with_minimal_permissions(shared_servers: SharedServers) -> AsyncIterator[RedisHarness]:
-    """Open a harness whose ACL user has only the permissions that locks require."""
+    """Open a harness whose ACL user has only the permissions to use and list locks."""
     async with (
-        redis_servers.create_acl_user(shared_servers.plain, *MINIMAL_PERMISSIONS) as user,
+        redis_servers.create_acl_user(shared_servers.plain, *MINIMAL_PERMISSIONS, "+scan") as user,
         from_url(user.url(shared_servers.plain), shared_servers.plain) as harness,
     ):
         yield harness

@@ -12,17 +12,19 @@ from redis.asyncio import Redis
 from aiodlock import (
     LockClient,
     LockListing,
+    PermissionDeniedError,
     QuorumError,
     ServerUnreachableError,
     UnsupportedFeatureError,
 )
-from aiodlock.testing import server_unreachable
+from aiodlock.testing import LockServer, server_unreachable
 from tests.conftest import MakeClient
 from tests.support.cancellation import cancel_at_every_step
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.script_driver import TOKEN_A
 from tests.support.servers.quorum import KEY, QuorumNodes, open_nodes
+from tests.support.servers.redis import create_acl_user
 from tests.support.virtual.loop import VirtualLoop
 from tests.support.virtual.redis import VirtualServer
 
@@ -142,6 +144,15 @@ async def test_extension_waits_behind_at_most_one_batch_of_reads(
     monkeypatch.setattr(backend, "inspect", count)
     assert len((await locks.list_locks()).locks) == 100
     assert max(concurrency) == 8
+
+
+@pytest.mark.realtime
+async def test_listing_without_scan_permission_is_denied(
+    server: LockServer, make_client: MakeClient
+) -> None:
+    async with create_acl_user(server, "~*", "&*", "+@all", "-scan") as user:
+        with pytest.raises(PermissionDeniedError, match="scan"):
+            await make_client(user.url(server), request_timeout=30).list_locks()
 
 
 @pytest.mark.deep
