@@ -12,7 +12,7 @@ import math
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Annotated, Any, Final, Literal, cast
+from typing import Annotated, Any, Final, Literal, TypedDict, Unpack, cast
 
 try:
     import fastapi
@@ -26,7 +26,7 @@ from fastapi.responses import JSONResponse
 from fastapi.websockets import WebSocketState
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from .._client import LockClient
+from .._client import LockClient, validate_lock_options
 from .._core.clock import MIN_TTL_S
 from .._core.errors import (
     LeaseLostError,
@@ -37,6 +37,7 @@ from .._core.errors import (
 )
 from .._core.lease import InnerBlock, Lease, get_controller
 from .._core.lock import Lock
+from .._core.options import Backoff
 from .._core.policy import request_leases
 from .._core.validation import LiteralName, describe_value, to_seconds
 from .._recipes.signatures import get_signature
@@ -158,13 +159,25 @@ def lock_responses(*, timeout_status: int = 423) -> dict[int | str, dict[str, An
     return responses
 
 
+class _LockedOptions(TypedDict, total=False):
+    """`LockOptions` without `wait_timeout`, which `Locked` declares with a narrower type."""
+
+    ttl: float | timedelta | None
+    auto_extend: bool
+    retry: Backoff | None
+    on_lost: Literal["cancel", "raise"]
+    max_hold: float | timedelta | None
+    reentrant: bool
+    min_hold: float | timedelta | None
+
+
 def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
     name: str | Callable[..., Any],
     *,
     wait_timeout: float | timedelta = 5.0,
     scope: Literal["function", "request"] = "request",
     locks: LockClient | None = None,
-    **options: Any,
+    **options: Unpack[_LockedOptions],
 ) -> Any:
     """Return a dependency that holds a lock during the request and provides its `Lease`.
 
@@ -213,14 +226,13 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
         raise ValueError(f"'scope' must be 'function' or 'request'; got {describe_value(scope)}")
     if locks is not None and not isinstance(locks, LockClient):
         raise TypeError(f"'locks' must be a LockClient; got {describe_value(locks)}")
-    options["wait_timeout"] = wait_timeout
     # Convert timedeltas to seconds. `Locked` dependencies share a lease only if their options are
     # equal, and `ttl=60` should count as equal to `ttl=timedelta(minutes=1)`.
-    options = {option: to_seconds(value) for option, value in options.items()}
-    # Validate the options now rather than during a request, by creating a lock on a temporary
-    # client that never connects.
-    LockClient.from_url("redis://").lock("options are checked here", **options)
-    return _make_lease_dependency(name, scope, locks, tuple(sorted(options.items())))
+    given = {**options, "wait_timeout": wait_timeout}
+    values = {option: to_seconds(value) for option, value in given.items()}
+    # Validate the options now rather than during a request, on a client that never connects.
+    validate_lock_options(LockClient.from_url("redis://"), values)
+    return _make_lease_dependency(name, scope, locks, tuple(sorted(values.items())))
 
 
 @dataclass(frozen=True)
