@@ -101,7 +101,7 @@ def test_cluster_internals_are_required_only_for_a_cluster(
     cluster = RedisCluster(host="localhost", port=1)
     remove_internal(monkeypatch, name)
     LockClient(Redis())
-    with pytest.raises(RuntimeError, match=r"8\.99\.0 is not supported.*>=7\.4,<9,!=8\.99\.0'"):
+    with pytest.raises(RuntimeError, match=r'8\.99\.0 is not supported.*>=7\.4,<9,!=8\.99\.0"'):
         LockClient(cluster)
 
 
