@@ -15,9 +15,9 @@ import aiodlock
 
 from .._backends.urls import UrlLike
 from .._client import get_factory, get_runtime, validate_lock_options
+from .._client_options import ClientOptions, CommonClientOptions, UrlOptions
 from .._core import background_loop
 from .._core.credentials import Password
-from .._core.events import Observer
 from .._core.inspection import DEFAULT_LIST_LIMIT, LockListing
 from .._core.options import BaseLockOptions
 from .._core.validation import LiteralName, warn_if_template
@@ -42,31 +42,6 @@ _ASYNC_ONLY_OPTIONS: Final = {
     ),
     "max_stall": "the blocking client always extends leases from a background thread",
 }
-
-
-class CommonClientOptions(TypedDict, total=False):
-    """The options that every constructor of `LockClient` accepts."""
-
-    prefix: str
-    plain_keys: bool
-    ttl: float | timedelta | None
-    wait_timeout: float | timedelta | None
-    request_timeout: float | timedelta
-    label: str | None
-    observer: Observer | Sequence[Observer] | None
-
-
-class ClientOptions(CommonClientOptions, total=False):
-    """The options of `LockClient`. See `aiodlock.LockClient`."""
-
-    failover_grace: float | timedelta | None
-
-
-class UrlOptions(ClientOptions, total=False):
-    """The options of `from_url`. See `aiodlock.LockClient.from_url`."""
-
-    password: Password | None
-    credential_provider: CredentialProvider | None
 
 
 class RedlockOptions(CommonClientOptions, total=False):

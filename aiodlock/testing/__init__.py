@@ -12,7 +12,7 @@ from typing import Unpack
 
 from aiodlock import LockClient
 from aiodlock._client import get_runtime
-from aiodlock.sync._client import UrlOptions
+from aiodlock._client_options import UrlOptions
 
 from ._faults import lose_lease, paused, server_unreachable
 from ._postgres import postgres_server
