@@ -22,7 +22,14 @@ from typing import Any, Final, NamedTuple
 from redis.exceptions import ClusterCrossSlotError, ResponseError
 
 from ..._core import clock, tokens
-from ..._core.backend import Acquisition, Granted, LeaseRef, NotOwned, Refused, ReleaseResult
+from ..._core.backend import (
+    Acquisition,
+    Granted,
+    LeaseRef,
+    NotOwned,
+    Refused,
+    ReleaseResult,
+)
 from ..._core.errors import LockError, PermissionDeniedError, TransientError
 from ..._core.wait_status import describe_grace_period
 from .backend import RedisBackend

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import argparse
 
-from aiodlock._cli.admin.formatting import format_report, full_report_to_json, print_json
+from aiodlock._cli.admin.formatting import (
+    format_report,
+    full_report_to_json,
+    print_json,
+)
 from aiodlock._cli.admin.queries import fetch_full_report
 from aiodlock._cli.options import add_common_options
 

@@ -10,7 +10,14 @@ from collections.abc import Callable, Coroutine, Sequence
 from signal import Signals
 from typing import Any, Final
 
-from aiodlock import Lease, LeaseLostError, Lock, LockClient, LostReason, ServerUnreachableError
+from aiodlock import (
+    Lease,
+    LeaseLostError,
+    Lock,
+    LockClient,
+    LostReason,
+    ServerUnreachableError,
+)
 from aiodlock._cli.errors import CommandError, ExitCode
 from aiodlock._cli.options import HOLDERS_ENV_VAR, check_not_held_by_parent_run, log
 from aiodlock._cli.run.process import ChildProcess, spawn_child

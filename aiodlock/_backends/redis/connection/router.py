@@ -13,7 +13,12 @@ from ...._core.errors import TransientError
 from ...._core.tasks import cancel_and_wait, create_shared_task
 from ...connecting import open_connection
 from .multiplexer import Multiplexer
-from .protocol import CLIENT_ERRORS, ConnectionSource, RedisConnection, make_timeout_error
+from .protocol import (
+    CLIENT_ERRORS,
+    ConnectionSource,
+    RedisConnection,
+    make_timeout_error,
+)
 
 # The maximum delay before reconnecting. When `wait_timeout` elapses, the client makes one last
 # attempt to acquire the lock, with a timeout of 0.1 s. The delay must be shorter than 0.1 s so that
