@@ -13,7 +13,7 @@ from sqlalchemy import event
 
 from aiodlock import LockClient
 from aiodlock.testing import LockServer
-from conftest import DOCS_REDIS_URL
+from conftest import DOCS_REDIS_URL, QUICKSTART_REDIS_URL
 from tests.support.processes.base import ROOT, check_output, extract_code_blocks
 
 pytestmark = pytest.mark.realtime
@@ -23,7 +23,7 @@ BUY_PATH = "/items/1/buy"
 
 def load_example(heading: str, server: LockServer) -> str:
     (source,) = extract_code_blocks("../README.md", heading)
-    return source.replace(DOCS_REDIS_URL, server.url)
+    return source.replace(QUICKSTART_REDIS_URL, server.url)
 
 
 async def test_try_lock_example_gives_up_while_lock_is_held(server: LockServer) -> None:
@@ -45,7 +45,8 @@ def shop(request: pytest.FixtureRequest, server: LockServer, tmp_path: Path) -> 
     page, heading = request.param
     text = (ROOT / page).read_text("utf-8").partition(f"{heading}\n")[2]
     source = text.partition("```python\n")[2].partition("```")[0]
-    source = source.replace(DOCS_REDIS_URL, server.url).replace("shop.db", f"{tmp_path}/shop.db")
+    source = source.replace(QUICKSTART_REDIS_URL, server.url).replace(DOCS_REDIS_URL, server.url)
+    source = source.replace("shop.db", (tmp_path / "shop.db").as_posix())
     namespace: dict[str, Any] = {"__name__": "__main__"}
     exec(compile(source, page, "exec", dont_inherit=True), namespace)
     return namespace

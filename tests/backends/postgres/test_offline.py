@@ -60,10 +60,10 @@ async def test_guard_on_another_backend_suggests_sql_fence(locks: LockClient) ->
 
 def test_asyncpg_is_required_only_for_connecting() -> None:
     program = (
-        "import sys; sys.modules['asyncpg'] = None; from aiodlock.cli import main;"
+        "import sys; sys.modules['asyncpg'] = None; from aiodlock._cli import main;"
         "main(['postgres', 'sql']); main(['postgres', 'create', '--url', 'postgresql://'])"
     )
     code, stdout, stderr = run_script(program)
     assert code == 0, stderr
     assert "CREATE TABLE" in stdout
-    assert "pip install 'aiodlock[postgres]'" in stderr
+    assert 'pip install "aiodlock[postgres]"' in stderr

@@ -61,7 +61,10 @@ class PythonProcess:
     def kill(self) -> None:
         """Send SIGKILL to the process and its children, so that they cannot clean up."""
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(self.process.pid, signal.SIGKILL)
+            if sys.platform == "win32":  # It has no process groups.
+                self.process.kill()
+            else:
+                os.killpg(self.process.pid, signal.SIGKILL)
 
     async def expect_line(self, text: str) -> str:
         """Return the next line that contains `text`. Fail if none arrives in time."""
@@ -82,7 +85,7 @@ class PythonProcess:
         """Yield the remaining output lines, and append each to `lines`."""
         assert self.process.stdout is not None
         while line := (await self.process.stdout.readline()).decode():
-            self.lines.append(line.rstrip("\n"))
+            self.lines.append(line.removesuffix(os.linesep))
             yield self.lines[-1]
 
     @property
@@ -116,10 +119,10 @@ class WorkerProcess:
         await wait_until(lambda: self._is_ready or self._reader.done(), PROCESS_TIMEOUT_S)
         assert self._is_ready, "the worker exited during startup"
 
-    async def stop(self, signum: int = signal.SIGKILL) -> int:
-        """Send a signal, read the remaining output, and return the exit code."""
+    async def stop(self, signum: int | None = None) -> int:
+        """Send a signal (default: SIGKILL), read the remaining output, and return the exit code."""
         if self.is_running:
-            self.process.send_signal(signum)
+            self.process.send_signal(signum or signal.SIGKILL)
         await self._reader
         return await self.process.wait()
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import NoReturn
 
-from aiodlock.cli.errors import CommandError, ExitCode
+from aiodlock._cli.errors import CommandError, ExitCode
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -35,13 +35,15 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 def _run(args: argparse.Namespace) -> NoReturn:
     if not 1 <= args.port <= 65535:
         args.parser.error(f"--port must be between 1 and 65535, got {args.port}")
-    _check_port_available(args.port)
     # `aiodlock.testing` loads pytest, so a top-level import would slow down every other command.
     from aiodlock.testing import lock_server
 
-    with _exit_on_signals(), ExitStack() as stack:
+    with ExitStack() as stack:
         try:
-            server = stack.enter_context(lock_server("--port", str(args.port)))
+            server = lock_server("--port", str(args.port))  # On Windows, this fails first.
+            _check_port_available(args.port)
+            stack.enter_context(_exit_on_signals())
+            stack.enter_context(server)
         except RuntimeError as error:
             raise CommandError(str(error), ExitCode.UNREACHABLE) from None
         print(f"Listening on {server.url} (press Ctrl-C to stop)", flush=True)
@@ -69,7 +71,7 @@ def _exit_on_signals() -> Iterator[None]:
     # Do not install a handler for a signal that is already ignored, such as SIGHUP under nohup.
     previous_handlers = {
         signum: handler
-        for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+        for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)  # type: ignore[attr-defined, unused-ignore]
         if (handler := signal.getsignal(signum)) is not signal.SIG_IGN
     }
     is_exiting = False

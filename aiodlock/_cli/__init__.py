@@ -9,6 +9,7 @@ module in `_COMMANDS`.
 import argparse
 import asyncio
 import contextlib
+import io
 import os
 import re
 import sys
@@ -17,13 +18,13 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import NoReturn
 
-from aiodlock.cli import completion, postgres, server
-from aiodlock.cli.admin import break_, ls, show, wait
-from aiodlock.cli.demo import command as demo
-from aiodlock.cli.doctor import command as doctor
-from aiodlock.cli.errors import CommandError, ExitCode
-from aiodlock.cli.options import configure_logging
-from aiodlock.cli.run import command as run
+from aiodlock._cli import completion, postgres, server
+from aiodlock._cli.admin import break_, ls, show, wait
+from aiodlock._cli.demo import command as demo
+from aiodlock._cli.doctor import command as doctor
+from aiodlock._cli.errors import CommandError, ExitCode
+from aiodlock._cli.options import configure_logging
+from aiodlock._cli.run import command as run
 
 __all__ = ["main"]
 
@@ -36,6 +37,9 @@ _EXIT_BROKEN_PIPE = 141  # 128 + SIGPIPE
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the subcommand given by `argv` (default: `sys.argv[1:]`) and return its exit code."""
     _replace_closed_std_streams()
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        # A lock name may be outside the encoding, such as the code page of a pipe on Windows.
+        sys.stdout.reconfigure(errors="backslashreplace")
     parser = _build_parser()
     if not (sys.argv[1:] if argv is None else argv):
         parser.print_help(sys.stderr)
