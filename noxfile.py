@@ -192,9 +192,12 @@ def mutation(session: nox.Session) -> None:
 def coverage(session: nox.Session) -> None:
     """Measure the branch coverage of the quick and deep tests, and fail below the floor."""
     install(session, "deep", "coverage")
-    # Subprocesses are not measured, so the chaos tests would add nothing.
+    # The processes that tests start are not measured, so the chaos tests would add nothing.
     selection = ("-m", "not mutation", "--ignore=tests/chaos")
-    session.run("pytest", "--cov", *selection, "--timeout=400", *session.posargs)
+    session.run("coverage", "erase")
+    session.run("coverage", "run", "-m", "pytest", *selection, "--timeout=400", *session.posargs)
+    session.run("coverage", "combine", "--quiet")
+    session.run("coverage", "report")
 
 
 @nox.session(python=PYTHONS[0], default=False)
