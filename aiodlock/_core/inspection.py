@@ -20,7 +20,7 @@ _T = TypeVar("_T")
 DEFAULT_LIST_LIMIT: Final = 1000
 MAX_LIST_LIMIT: Final = 100_000
 # A listing shares its connection with lease extensions, which wait behind at most this many reads.
-_LIST_CONCURRENCY: Final = 8
+LIST_CONCURRENCY: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,8 +240,8 @@ async def read_in_batches(
     names: Sequence[str], read: Callable[[str], Awaitable[_T]]
 ) -> AsyncIterator[tuple[str, _T]]:
     """Yield each name with the result of `read`, in order. An error leaves no read running."""
-    for offset in range(0, len(names), _LIST_CONCURRENCY):
-        batch = names[offset : offset + _LIST_CONCURRENCY]
+    for offset in range(0, len(names), LIST_CONCURRENCY):
+        batch = names[offset : offset + LIST_CONCURRENCY]
         results = await asyncio.gather(*map(read, batch), return_exceptions=True)
         for name, result in zip(batch, results, strict=True):
             if isinstance(result, BaseException):

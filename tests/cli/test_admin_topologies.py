@@ -165,7 +165,7 @@ async def test_ls_and_show_tolerate_dead_quorum_minority(
     nodes.servers[2].kill()
     listed, shown = await quorum_cli("ls"), await quorum_cli("show", "n", "--json")
     assert "1795992912345678" in listed.out
-    assert f"127.0.0.1:{nodes.servers[2].port} is unreachable" in listed.err
+    assert f"localhost:{nodes.servers[2].port} is unreachable" in listed.err
     assert (await quorum_cli("ls", "--json")).json["is_complete"] is False
     assert shown.json["held"] is True
     assert [node["error"] is None for node in shown.json["nodes"]] == [True, True, False]

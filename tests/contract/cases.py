@@ -774,6 +774,8 @@ async def list_locks_applies_pattern_prefix_and_limit(harness: BackendHarness) -
     """A listing that the limit cut short is marked as incomplete."""
     client, other_client = await new_client_pair(harness)
     names = [f"job:{index}" for index in range(10)]
+    async with client.lock("job:0 released").acquire(wait_timeout=5):
+        pass  # This lock must not count toward the limit.
     leases = [await client.lock(name).acquire(wait_timeout=5) for name in [*names, "other"]]
     for pattern, expected in {"job:*": names, "*:[12]": names[1:3], "job": []}.items():
         listing = await other_client.list_locks(pattern, limit=10)

@@ -110,10 +110,11 @@ async def test_unreachable_redlock_node_makes_listing_incomplete(quorum: QuorumN
         listing = await locks.list_locks()
         assert (list(listing.locks), listing.is_complete) == (["a"], False)
         (address,) = listing.unreachable
-        assert str(quorum.proxies[2].port) in address
+        assert address == listing.locks["a"].votes[2].node
         quorum.proxies[1].black_hole()
-        with pytest.raises(QuorumError):
+        with pytest.raises(QuorumError) as failure:
             await locks.list_locks()
+        assert ": ;" not in str(failure.value)
         for proxy in quorum.proxies:
             proxy.heal()
 

@@ -39,7 +39,7 @@ from ..listing import build_name_listing, get_literal_prefix
 from . import diagnostics, inspection
 from .batching import DeleteBatcher
 from .cleanup import CleanupTasks, CooldownExpiryTracker
-from .connection import ConnectError, EtcdGateway
+from .connection import ConnectError, EtcdGateway, Json
 from .contender import EtcdContender, QueueStatus
 from .keys import build_lock_path
 from .lease_pool import EtcdLeasePool
@@ -319,8 +319,12 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
 
     async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:
         name_prefix = get_literal_prefix(pattern)
-        query = partial(inspection.scan_names, self._gateway, self._prefix, name_prefix)
-        names = await retry_request(partial(self._request, "other", name_prefix, query), timeout)
+
+        async def read_page(request: Json) -> Json:
+            query = partial(self._gateway.request, "kv/range", request)
+            return await retry_request(partial(self._request, "other", name_prefix, query), timeout)
+
+        names = await inspection.scan_names(read_page, self._prefix, name_prefix)
         return build_name_listing(names, pattern, limit)
 
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Final
 from urllib.parse import unquote
 
 from ..._core.records import HolderRecord, LockSnapshot, WaiterRecord
 from ..._core.tokens import parse_lock_value
-from .connection import EtcdGateway
+from .connection import EtcdGateway, Json
 from .keys import (
     OLDEST_FIRST,
     build_lock_path,
@@ -47,7 +48,9 @@ async def read_snapshot(
     return LockSnapshot((holder,), 1, tuple(queue), int(response["count"]) - 1, fencing_token)
 
 
-async def scan_names(gateway: EtcdGateway, prefix: str, name_prefix: str) -> set[str]:
+async def scan_names(
+    read_page: Callable[[Json], Awaitable[Json]], prefix: str, name_prefix: str
+) -> set[str]:
     """Return the lock names that start with `name_prefix` and have at least one key."""
     request = {
         **build_prefix_range(build_lock_path(prefix, name_prefix)),
@@ -56,7 +59,7 @@ async def scan_names(gateway: EtcdGateway, prefix: str, name_prefix: str) -> set
     }
     names: set[str] = set()
     while True:
-        response = await gateway.request("kv/range", request)
+        response = await read_page(request)
         keys = [decode_base64(entry.key) for entry in parse_entries(response)]
         paths = (key.removeprefix(prefix).split("/") for key in keys)
         names.update(unquote(path[0]) for path in paths if path[0] and len(path) == 2)

@@ -198,7 +198,8 @@ async def scan_names(
         if 2 * sum(map(bool, server_errors.values())) >= len(server_errors):
             if len(servers) == 1:
                 raise TransientError(server_errors[label])
-            raise NoMajorityError("unreachable", server_errors)
+            reasons = {label: error or "no error so far" for label, error in server_errors.items()}
+            raise NoMajorityError("unreachable", reasons)
     return build_name_listing(scan.names, pattern, limit, node_errors)
 
 

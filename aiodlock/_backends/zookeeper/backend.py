@@ -32,10 +32,11 @@ from ..._core.backend import (
     SupportsQueue,
 )
 from ..._core.errors import LockError, PermissionDeniedError, TransientError
+from ..._core.inspection import LIST_CONCURRENCY, read_in_batches
 from ..._core.records import Diagnosis, LockSnapshot, NameListing
 from ..connecting import TlsContext
 from ..inflight import InflightRequests, retry_request, wait_for_reply
-from ..listing import build_name_listing, get_literal_prefix
+from ..listing import build_name_listing, filter_names, get_literal_prefix
 from ..urls import ParsedUrl
 from . import protocol
 from .connection import ZooKeeperSession
@@ -181,22 +182,29 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         return f"{self._url.path}/{self._container_prefix}{_escape_znode_name(name)}}}"
 
     async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:
+        """Search the znodes for locks in use. A released lock can leave an empty znode behind."""
         name_prefix = get_literal_prefix(pattern)
-        parent = (self._prefix + name_prefix).rpartition("/")[0] if self._uses_exact_paths else ""
-        reply = await self._send_read_request(
-            name_prefix, protocol.pack_get_children(self._url.path + parent or "/"), timeout
-        )
-        children = reply.read_strings() if reply else []
-        if self._uses_exact_paths:
-            paths = (f"{parent}/{child}" for child in children)
-            names = [path[len(self._prefix) :] for path in paths if path.startswith(self._prefix)]
-        else:
-            names = [
-                unquote(child[len(self._container_prefix) : -1])
-                for child in children
-                if child.startswith(self._container_prefix + _escape_znode_name(name_prefix))
-                and child.endswith("}")
-            ]
+
+        async def list_children(path: str) -> list[str]:
+            request = protocol.pack_get_children(self._url.path + path or "/")
+            reply = await self._send_read_request(name_prefix, request, timeout)
+            return [f"{path}/{child}" for child in reply.read_strings()] if reply else []
+
+        is_exact = self._uses_exact_paths
+        root = self._prefix if is_exact else f"/{self._container_prefix}"
+        start = root + (name_prefix if is_exact else _escape_znode_name(name_prefix))
+        siblings = await list_children(start.rpartition("/")[0])
+        pending = sorted((path for path in siblings if path.startswith(start)), reverse=True)
+        names: set[str] = set()
+        while pending and len(names) <= limit:
+            batch = [pending.pop() for _ in pending[-LIST_CONCURRENCY:]]
+            async for path, children in read_in_batches(batch, list_children):
+                others = [child for child in children if not parse_znode(child[len(path) + 1 :])]
+                if len(others) < len(children) and (is_exact or path.endswith("}")):
+                    name = path[len(root) :] if is_exact else unquote(path[len(root) : -1])
+                    names |= filter_names([name], pattern)
+                if is_exact:  # The name of a lock can contain slashes.
+                    pending += others
         return build_name_listing(names, pattern, limit)
 
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:

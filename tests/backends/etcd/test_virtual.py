@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from aiodlock import Lease, LockClient, LockTimeoutError, ServerUnreachableError
-from tests.backends.etcd.harness import diagnose_finding_ids
+from tests.backends.etcd.harness import b64, diagnose_finding_ids
 from tests.support.dns import fake_dns, route_by_address
 from tests.support.timing import approx_s
 from tests.support.virtual.etcd import FakeEtcd, connect_without_sockets
@@ -296,3 +296,15 @@ async def test_doctor_skips_checks_that_a_proxy_blocks(fake: FakeEtcd) -> None:
     findings = await diagnose_finding_ids(f"etcd://{IPS[0]}")
     assert {"server", "check-skipped"} <= findings
     assert not findings & {"unreachable", "etcd-no-gateway"}
+
+
+async def test_request_timeout_applies_to_each_page_of_a_listing(
+    fake: FakeEtcd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pages = iter([True] * 5 + [False])
+    entry = {"key": b64("aiodlock:a/owner"), "create_revision": "1"}
+    monkeypatch.setattr(fake, "_range", lambda _: {"kvs": [entry], "more": next(pages)})
+    fake.members[0].delays["kv/range"] = 0.5
+    async with create_client() as locks:
+        assert (await locks.list_locks("b*")).is_complete
+    assert next(pages, None) is None

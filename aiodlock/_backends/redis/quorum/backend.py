@@ -376,8 +376,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         return self._context.get_keys(name).lock
 
     async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:
-        nodes = zip(self._servers, self._nodes, strict=True)
-        routers = {server.label: node.router for server, node in nodes}
+        routers = {node.label: node.router for node in self._nodes}
         return await scan_names(routers, self._prefix, pattern, limit=limit, timeout=timeout)
 
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
