@@ -38,9 +38,10 @@ async def record_lag(record: Callable[[tuple[int, int]], None]) -> AsyncIterator
     """Record the periods in which the event loop does not run, and at least one every second."""
 
     async def monitor() -> None:
-        recorded_at = 0.0
+        recorded_at, woke = 0.0, _clock.now()
         while True:
-            due = _clock.now() + LAG_TICK_S
+            # Use the previous reading of the clock, so that no pause falls between two readings.
+            due = woke + LAG_TICK_S
             await asyncio.sleep(LAG_TICK_S)
             woke = max(due, _clock.now())
             if woke - due > LAG_THRESHOLD_S or woke - recorded_at > MAX_LAG_RECORD_INTERVAL_S:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -15,11 +16,12 @@ from tests.chaos.checker import check_history
 from tests.chaos.faults import CLIENT_FAULTS
 from tests.chaos.fenced_counter import CounterState, FencedCounter, StaleTokenError
 from tests.chaos.history import ALL, NOBODY, FaultScope, InjectedFault, Permits, RunHistory
-from tests.chaos.journal import HoldInterval, WaitInterval, WorkerLog, to_ns
+from tests.chaos.journal import LAG_TICK_S, HoldInterval, WaitInterval, WorkerLog, record_lag, to_ns
 from tests.chaos.plans import PLANS
 from tests.chaos.runner import count_effects
 from tests.chaos.workload import ALL_LOCKS, STYLES, select_tasks
 from tests.conftest import MakeClient
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.deep
 
@@ -208,6 +210,21 @@ def test_only_a_pause_of_the_same_worker_excuses_a_late_stop() -> None:
     assert violation.startswith(KEPT_WORKING)
     run.logs[1].lags = run.logs[0].lags
     assert get_violations(run) == []
+
+
+async def test_pause_while_lag_is_being_recorded_counts_as_lag() -> None:
+    log, pause_s = WorkerLog(0), 0.5
+
+    def record(lag: tuple[int, int]) -> None:
+        log.lags.append(lag)
+        if len(log.lags) == 1:
+            time.sleep(pause_s)
+
+    async with record_lag(record):
+        await wait_until(lambda: len(log.lags) >= 2)
+    (_, first_end_ns), (second_start_ns, second_end_ns) = log.lags[:2]
+    assert second_start_ns - first_end_ns == pytest.approx(to_ns(LAG_TICK_S), abs=1000)
+    assert second_end_ns - first_end_ns >= to_ns(pause_s)
 
 
 def test_killed_former_holder_is_checked_up_to_its_last_lag_record() -> None:
