@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import sys
 import types
+import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Generic, TypeVar
@@ -13,7 +14,7 @@ from .._core import background_loop
 from .._core.background_loop import Call
 from .._core.errors import LeaseLostError
 from .._core.lock import OpenBlocks
-from .._core.tasks import get_running_loop_or_none
+from .._core.tasks import get_current_owner, get_running_loop_or_none
 
 _T = TypeVar("_T")
 
@@ -102,7 +103,7 @@ class BlockingContextManager(Generic[_T]):
 
     async def _enter(self) -> _Block[_T]:
         block = _Block(*await self._open_block())
-        self._blocks.add(block)
+        self._blocks.add(weakref.ref(get_current_owner()), block)
         return block
 
     async def _exit(self, error: BaseException | None) -> None:
