@@ -145,8 +145,8 @@ class PrimaryRouter:
             raise TransientError("the client was closed")
         # Another caller may have connected while this one was waiting, for example for a cluster's
         # slot map. Connecting again would replace that connection and leave it open.
-        if self._multiplexer is not None:
-            return self._multiplexer
+        if (multiplexer := self.get_multiplexer(key)) is not None:
+            return multiplexer
         if self._connect_task is None or self._connect_task.done():
             self._connect_task = create_shared_task(self._connect(), name="aiodlock connect")
         connect_task = self._connect_task
