@@ -143,6 +143,9 @@ class PrimaryRouter:
     async def ensure_multiplexer(self, key: str, timeout: float) -> Multiplexer:
         if self._is_closed:
             raise TransientError("the client was closed")
+        # On a cluster, a new slot map can route a key to a node that is already connected.
+        if self._multiplexer is not None:
+            return self._multiplexer
         if self._connect_task is None or self._connect_task.done():
             self._connect_task = create_shared_task(self._connect(), name="aiodlock connect")
         connect_task = self._connect_task
