@@ -184,7 +184,20 @@ def deep(session: nox.Session) -> None:
 def mutation(session: nox.Session) -> None:
     """Check that the tests detect every mutation. Select cases with `-- -k TEXT`."""
     install(session, "deep")
-    session.run("pytest", "-m", "mutation", "tests/mutation/test_mutants.py", *session.posargs)
+    files = ("tests/mutation/test_mutants.py", "tests/chaos/test_bugs.py")
+    session.run("pytest", "-m", "mutation", *files, *session.posargs)
+
+
+@nox.session(python=PYTHONS[0], default=False)
+def coverage(session: nox.Session) -> None:
+    """Measure the branch coverage of the quick and deep tests, and fail below the floor."""
+    install(session, "deep", "coverage")
+    # The processes that tests start are not measured, so the chaos tests would add nothing.
+    selection = ("-m", "not mutation", "--ignore=tests/chaos")
+    session.run("coverage", "erase")
+    session.run("coverage", "run", "-m", "pytest", *selection, "--timeout=400", *session.posargs)
+    session.run("coverage", "combine", "--quiet")
+    session.run("coverage", "report")
 
 
 @nox.session(python=PYTHONS[0], default=False)
@@ -212,7 +225,7 @@ def simulate(session: nox.Session) -> None:
 @nox.session(python=PYTHONS[0], default=False)
 def chaos(session: nox.Session) -> None:
     """Inject faults into real processes and servers, and check the documented guarantees."""
-    install(session)
+    install(session, "deep")
     session.run("python", "-m", "tests.chaos", *session.posargs)
 
 
