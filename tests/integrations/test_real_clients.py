@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import gc
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
@@ -24,9 +25,10 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from aiodlock import LeaseLostError, LockClient
 from aiodlock.testing import lose_lease
 from tests.support.internals import _scope
+from tests.support.leaks import capture_loop_errors
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
 
-pytestmark = pytest.mark.deep
+pytestmark = [pytest.mark.deep, pytest.mark.filterwarnings("ignore::ResourceWarning")]
 
 Call = Callable[[], Awaitable[object]]
 POOL_SIZE = 4  # Smaller than the number of holders, so that some of them wait for a connection.
@@ -97,6 +99,15 @@ async def open_aiohttp(request: pytest.FixtureRequest) -> AsyncIterator[Call]:
                 await response.read()
 
         yield call
+
+
+@pytest.fixture(autouse=True)
+async def ignore_client_leftovers(check_leaks: None) -> AsyncIterator[None]:
+    """A client that is cancelled while it connects can leave a socket or a failed future behind."""
+    with capture_loop_errors() as errors:
+        yield
+        gc.collect()
+    assert [error for error in errors if "aiodlock" in error] == []
 
 
 @pytest.fixture(autouse=True)
