@@ -25,7 +25,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from aiodlock import LeaseLostError, LockClient
 from aiodlock.testing import lose_lease
 from tests.support.internals import _scope
-from tests.support.leaks import capture_loop_errors
+from tests.support.leaks import capture_loop_errors, count_tasks, find_leaked_tasks
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.deep, pytest.mark.filterwarnings("ignore::ResourceWarning")]
@@ -47,7 +47,7 @@ async def open_redis(request: pytest.FixtureRequest) -> AsyncIterator[Call]:
 @contextlib.asynccontextmanager
 async def open_asyncpg(request: pytest.FixtureRequest) -> AsyncIterator[Call]:
     url = request.getfixturevalue("postgres").url
-    async with asyncpg.create_pool(url, min_size=1, max_size=POOL_SIZE) as pool:
+    async with asyncpg.create_pool(url, min_size=1, max_size=POOL_SIZE, ssl=False) as pool:
         yield lambda: pool.fetchval("SELECT 1", timeout=HANG_TIMEOUT_S)
 
 
@@ -61,7 +61,9 @@ async def open_psycopg(request: pytest.FixtureRequest) -> AsyncIterator[Call]:
 @contextlib.asynccontextmanager
 async def open_sqlalchemy(request: pytest.FixtureRequest) -> AsyncIterator[Call]:
     url = request.getfixturevalue("postgres").url.replace("://", "+asyncpg://")
-    engine = create_async_engine(url, pool_size=POOL_SIZE, max_overflow=0)
+    engine = create_async_engine(
+        url, pool_size=POOL_SIZE, max_overflow=0, connect_args={"ssl": False}
+    )
 
     async def call() -> None:
         async with engine.begin() as connection:
@@ -104,8 +106,10 @@ async def open_aiohttp(request: pytest.FixtureRequest) -> AsyncIterator[Call]:
 @pytest.fixture(autouse=True)
 async def ignore_client_leftovers(check_leaks: None) -> AsyncIterator[None]:
     """A client that is cancelled while it connects can leave a socket or a failed future behind."""
+    tasks = count_tasks()
     with capture_loop_errors() as errors:
         yield
+        await find_leaked_tasks(tasks)  # Let the client finish its background cleanup.
         gc.collect()
     assert [error for error in errors if "aiodlock" in error] == []
 
