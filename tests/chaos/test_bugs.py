@@ -87,14 +87,14 @@ BUGS = {
         "cut off from all servers",
         "too many holders",
     ),
-    "ZooKeeper: a znode whose deletion failed is forgotten": DeliberateBug(
+    "ZooKeeper: a release takes a lost connection for an expired session": DeliberateBug(
         SourceMutation(
             "aiodlock/_backends/zookeeper/contender.py",
-            "self._znode, self.is_in_doubt, self._delete_was_sent = None, True, True",
-            "self._znode, self.is_in_doubt, self._delete_was_sent = None, False, True",
+            "queue.session.has_ended and (self._znode or self.is_in_doubt)",
+            "queue.session.is_connecting and (self._znode or self.is_in_doubt)",
         ),
         "zookeeper",
-        "kill the leader",
+        "kill a majority",
         "no progress",
     ),
 }
