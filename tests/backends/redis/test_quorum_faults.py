@@ -358,6 +358,29 @@ async def test_extension_heals_a_minority_that_lost_its_keys(
         await nodes.wait_until_clean()
 
 
+@pytest.mark.parametrize("refusal_delay_s", [0, 0.08], ids=["early refusal", "late refusal"])
+@pytest.mark.virtual
+async def test_lease_won_against_a_rival_survives_a_failed_minority(
+    nodes: QuorumNodes, locks: LockClient, refusal_delay_s: float
+) -> None:
+    """A rival has two nodes for a moment. Two others fail before the first extension."""
+    await nodes.set_value(KEY, "rival", 3, 4)
+    for proxy in nodes.proxies[:3]:
+        proxy.delay_replies(0.02, script_sha("acquire"), 1)
+        proxy.delay_replies(0.02, script_sha("confirm"), 1)
+    for proxy in nodes.proxies[3:]:
+        proxy.delay_replies(refusal_delay_s, script_sha("acquire"), 1)
+    acquiring = asyncio.ensure_future(locks.lock("n", ttl=30).acquire(wait_timeout=5))
+    await asyncio.sleep(0.03)
+    await nodes.delete(KEY, 3, 4)
+    async with await acquiring as lease:
+        await asyncio.sleep(0.1)
+        async with VIRTUAL_FAULTS["black hole"].on(nodes, 0, 1):
+            await asyncio.sleep(40)
+            assert lease.state == "held"
+    await nodes.wait_until_clean()
+
+
 @pytest.mark.virtual
 async def test_round_without_a_majority_heals_nothing(
     nodes: QuorumNodes, locks: LockClient

@@ -11,9 +11,9 @@ generates its own fencing token. If fencing is enabled, the client picks the lar
 and writes it to a majority of the nodes in a second round. The next holder's majority includes at
 least one of those nodes, so the next holder gets a larger token.
 
-When the client extends a lease, it may find that some nodes have lost the lease. The client
-restores the lease on those nodes, but only after a majority of the nodes have confirmed the
-extension (see `_restore_lease_on_nodes`). Without that confirmation, the lock might already belong
+In that second round, or when it extends a lease, the client may find that some nodes lack the
+lease. The client restores the lease on those nodes, but only after a majority of the nodes have
+confirmed it (see `_confirm_and_repair`). Without that confirmation, the lock might already belong
 to another client.
 
 A slow or unresponsive node is sent only one request at a time, and does not delay the requests to
@@ -193,8 +193,10 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             return Granted(acquisition.token, None, deadline)
         contender.fencing_token = max(grant.fencing_token or 0 for grant in grants)
         remaining = min(sent_at + timeout, deadline) - clock.now()
-        confirmed = await self._confirm_lease(
-            contender, ttl_ms, timeout=max(remaining, _MIN_CONFIRM_TIMEOUT_S)
+        # A competing attempt may have had some nodes during the first round. Take those over now,
+        # because a lease on a bare majority would not survive the failure of one node.
+        confirmed = await self._confirm_and_repair(
+            contender, ttl_ms, max(remaining, _MIN_CONFIRM_TIMEOUT_S)
         )
         if isinstance(confirmed, NotOwned):
             raise TransientError("the lock was lost before its fencing token could be stored")
@@ -211,19 +213,24 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     async def _extend_one(
         self, lease: LeaseRef[QuorumContender], ttl_ms: int, timeout: float
     ) -> float | NotOwned | LockError | TransientError:
-        """Extend the lease on a majority of the nodes, then restore it on nodes that lost it.
+        contender = lease.acquisition.get_backend_state()
+        if self._duplicate_node_message:
+            return TransientError(self._duplicate_node_message)
+        try:
+            return await self._confirm_and_repair(contender, ttl_ms, timeout)
+        except (LockError, TransientError) as error:
+            return error
+
+    async def _confirm_and_repair(
+        self, contender: QuorumContender, ttl_ms: int, timeout: float
+    ) -> float | NotOwned:
+        """Extend the lease on a majority of the nodes, then restore it on nodes that lack it.
 
         Only nodes that still have the lease count toward the majority. Without a majority, the
         lease is not restored, because another client may have held the lock in the meantime.
         """
-        contender = lease.acquisition.get_backend_state()
-        if self._duplicate_node_message:
-            return TransientError(self._duplicate_node_message)
         repair = partial(self._restore_lease_on_nodes, contender, ttl_ms, timeout)
-        try:
-            result = await self._confirm_lease(contender, ttl_ms, timeout=timeout, repair=repair)
-        except (LockError, TransientError) as error:
-            return error
+        result = await self._confirm_lease(contender, ttl_ms, timeout=timeout, repair=repair)
         if not isinstance(result, NotOwned) and not contender.is_released:
             repair()
         return result
