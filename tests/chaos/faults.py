@@ -80,7 +80,8 @@ class FaultType:
 
     Attributes:
         needs: What the fault must affect at least once for a run to count. "loss" means that a
-            holder must lose its lease, and "grant" that locks must stay available.
+            holder must lose its lease, and "grant" that locks must be granted during most of its
+            injections.
     """
 
     name: str

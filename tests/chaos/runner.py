@@ -233,7 +233,9 @@ def count_effects(fault_types: list[FaultType], history: RunHistory) -> list[Fau
         losses = sum(any(fault.affects(hold) for fault in faults) for hold in lost)
         effects = {"client": hit_holder + hit_waiter, "holder": hit_holder, "loss": losses}
         if fault_type.needs == "grant":
-            effects["grant"] = sum(any(map(fault.allowed, holds)) for fault in faults)
+            # A short outage can pass without a grant by chance, if every lock is held throughout.
+            grant_count = sum(any(map(fault.allowed, holds)) for fault in faults)
+            effects["grant"] = grant_count > len(faults) / 2
         is_exercised = effects[fault_type.needs] > 0
         stats.append(FaultStats(name, len(faults), hit_holder, hit_waiter, losses, is_exercised))
     return stats

@@ -334,6 +334,18 @@ def test_locks_must_be_granted_while_a_minority_is_down(enter: float, is_exercis
     assert stats.is_exercised is is_exercised
 
 
+@pytest.mark.parametrize(("grant_count", "is_exercised"), [(1, False), (2, False), (3, True)])
+def test_locks_must_be_granted_during_most_outages_of_a_minority(
+    grant_count: int, is_exercised: bool
+) -> None:
+    [fault_type] = [each for each in PLANS["redlock"].fault_types if each.name == "kill a minority"]
+    starts = [0, 10, 20, 30]
+    faults = [InjectedFault(fault_type.name, "nothing", to_ns(s), to_ns(s + 3)) for s in starts]
+    holds = [make_hold(0, start + 1.5, start + 1.6) for start in starts[:grant_count]]
+    [stats] = count_effects([fault_type], make_run(*holds, faults=faults))
+    assert stats.is_exercised is is_exercised
+
+
 def test_only_deployments_that_lose_locks_permit_overlaps() -> None:
     permissive = {
         plan.name

@@ -105,7 +105,8 @@ PLANS = (
         (
             *CLIENT_FAULTS,
             *(kill("the leader"), kill("a minority"), kill("all servers")),
-            *(freeze("the leader"), freeze("a minority"), disconnect("a minority")),
+            *(freeze("the leader"), freeze("a minority")),
+            *(disconnect("the leader"), disconnect("a minority")),
             ROLLING_RESTART,
             FaultType("promote the standby", promote),
             FaultType("promote a lagging standby", promote_lagging_standby),

@@ -18,6 +18,8 @@ from tests.chaos.faults import (
     ChaosEnvironment,
     ChaosPlan,
     FaultType,
+    disconnect,
+    freeze,
     freeze_servers,
     kill,
 )
@@ -249,7 +251,11 @@ PLANS = (
         "cluster",
         "Cluster, three primaries",
         Cluster,
-        (*CLIENT_FAULTS, FREEZE_ALL, FaultType("move a slot", move_slot)),
+        (
+            *CLIENT_FAULTS,
+            *(FREEZE_ALL, freeze("a minority"), disconnect("a minority")),
+            FaultType("move a slot", move_slot),
+        ),
     ),
     ChaosPlan("redlock", "Redlock, five nodes", Redlock, (*CLIENT_FAULTS, *QUORUM_FAULTS)),
 )
