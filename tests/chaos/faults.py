@@ -79,9 +79,8 @@ class FaultType:
     """A kind of fault.
 
     Attributes:
-        needs: What the fault must affect at least once for a run to count. "loss" means that a
-            holder must lose its lease, and "grant" that locks must be granted during most of its
-            injections.
+        needs: What the fault must affect for a run to count. "loss" means that a holder must lose
+            its lease, and "grant" that locks must be granted during most of its injections.
     """
 
     name: str

@@ -98,7 +98,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
 
     max_extend_batch = 1
     # Both limits are lower than for a single Redis server. `requests` is lower because each attempt
-    # sends up to three requests to every node. `waiters_per_lock` is lower because Redlock has no
+    # sends about three requests to every node. `waiters_per_lock` is lower because Redlock has no
     # queue: waiters compete by retrying, so more waiters would only cause more collisions.
     acquire_limits = AcquireLimits(requests=64, waiters_per_lock=16)
 
