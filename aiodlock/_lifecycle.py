@@ -16,7 +16,7 @@ from typing import Final
 from ._core import tokens
 from ._core.backend import BackendFactory
 from ._core.events import EventDispatcher
-from ._core.runtime import SCOPE_EXIT_TIMEOUT_S, ClientRuntime
+from ._core.runtime import JOB_EXIT_TIMEOUT_S, ClientRuntime
 from ._core.stall import StallGuard
 from ._core.tasks import (
     can_await_during_exit,
@@ -30,7 +30,7 @@ _log = logging.getLogger("aiodlock")
 
 # The fixed part of the overall timeout of `aclose`: the time that it waits for `async with` lock
 # blocks to exit, plus a margin of 1 s. `aclose` adds `request_timeout` for each round trip.
-_CLOSE_TIMEOUT_S: Final = SCOPE_EXIT_TIMEOUT_S + 1.0
+_CLOSE_TIMEOUT_S: Final = JOB_EXIT_TIMEOUT_S + 1.0
 
 
 class ClientLifecycle:

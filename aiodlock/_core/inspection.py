@@ -69,7 +69,7 @@ class LockInfo:
     With Redlock, this is the state that a majority of the nodes agree on.
 
     Args:
-        held: Whether the lock has a holder.
+        held: Whether the lock has a holder, or is in cooldown.
         holder: The holder's `<label>:<client id>`, or the stored value if another library holds the
             lock. If there are several holders, this is the first one in `holders`. None if the lock
             is free.
@@ -81,6 +81,9 @@ class LockInfo:
             holder.
         result_ttl_left: Seconds until the cached result of `LockClient.once` with this name
             expires, or None if no result is cached.
+        in_cooldown: Whether the lock was released but stays unavailable for `ttl_left` seconds,
+            because of `min_hold` or because a job's next run is not yet due. `holder` is then the
+            last holder. Always False on ZooKeeper, where a failed job keeps its lock instead.
     """
 
     held: bool
@@ -91,6 +94,7 @@ class LockInfo:
     votes: tuple[Vote, ...] = ()
     holders: tuple[Holder, ...] = ()
     result_ttl_left: float | None = None
+    in_cooldown: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,6 +280,7 @@ def _make_lock_info(snapshot: LockSnapshot) -> LockInfo:
         votes,
         holders,
         result_ttl_left=None if snapshot.result is None else snapshot.result.ttl_left,
+        in_cooldown=any(tokens.is_cooldown(record.value) for record in snapshot.holders),
     )
 
 

@@ -33,8 +33,6 @@ import base64
 import re
 import secrets
 import string
-import struct
-from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Final, Literal, NamedTuple
 
@@ -62,13 +60,13 @@ def generate_client_id() -> str:
     return secrets.token_hex(16)
 
 
-def generate_secret_numbers() -> Iterator[int]:
-    """Yield nonzero random 64-bit numbers, which make owner tokens unguessable.
+def generate_secret_number() -> int:
+    """Return a nonzero random 64-bit number, which makes an owner token unique and unguessable.
 
-    The numbers are generated 100 at a time to reduce the number of system calls.
+    Never draw these in advance. Copies of a process snapshot would share them, and the server would
+    take one copy's request for a retry of another's.
     """
-    while True:
-        yield from filter(None, struct.unpack("100Q", secrets.token_bytes(800)))
+    return secrets.randbits(64) or 1
 
 
 class LockValue(NamedTuple):
@@ -274,7 +272,7 @@ class HandOverTicket(NamedTuple):
     @classmethod
     def create(cls, name: str, holder: str, fencing_token: int) -> HandOverTicket:
         """Create a ticket for the lease with this holder and fencing token."""
-        owner_token = format_owner_token(holder, next(generate_secret_numbers()))
+        owner_token = format_owner_token(holder, generate_secret_number())
         return cls(name, f"{owner_token}/0{fencing_token}")
 
     @property

@@ -26,6 +26,7 @@ from .._core.lease import Lease, get_controller
 from .._core.lock import Lock
 from .._core.options import Backoff, ResolvedOptions
 from .._core.runtime import ClientRuntime
+from .._core.scope import STOP_GRACE_S
 from .._core.validation import to_seconds, validate_seconds
 from .signatures import adapt_to_take_lease
 from .standby import (
@@ -56,11 +57,11 @@ class Job:
     ) -> None:
         self.get_runtime = get_runtime
         self.request_timeout = options.request_timeout
-        # `run_work` cancels a run after `max_hold`. The lease lasts one TTL longer, so that the
-        # lock is still held while the run exits.
+        # `run_work` cancels a run after `max_hold`. The lease outlasts the time that the run then
+        # has for its cleanup by one TTL, so that the lock is still held while the run exits.
         self._max_hold = max_hold = options.max_hold
         if max_hold is not None:
-            options = options._replace(max_hold=max_hold + options.ttl)
+            options = options._replace(max_hold=max_hold + STOP_GRACE_S + options.ttl)
         options, policy = options._replace(is_standby=True), RefusalCallbackPolicy(self._on_refused)
         self.lock = Lock(get_runtime, name, options, policy)
         self._work = adapt_to_take_lease(

@@ -76,9 +76,7 @@ async def run_work(
         cancelled = cancel_error
     has_timed_out = cancelled is None and not work_task.done()
     if was_cancelled := not work_task.done():
-        # After a loss, the lease's block already warns if `work` keeps it from exiting.
-        is_watched = any(scope.has_cancelled for scope in controller.scopes)
-        RepeatedCancellation(work_task, None if is_watched else lease.name).cancel()
+        RepeatedCancellation(work_task, lease.name, lambda: controller.protected_until).cancel()
         cancelled = await wait_for_exit(work_task) or cancelled
     error = _get_task_error(work_task)
     if has_timed_out:

@@ -979,6 +979,18 @@ async def min_hold_delays_next_acquisition(harness: BackendHarness) -> None:
 
 
 @contract_case
+async def inspect_and_listing_report_a_cooldown(harness: BackendHarness) -> None:
+    client = await harness.new_client()
+    lock = client.lock("a", min_hold=3600)
+    async with lock.acquire(wait_timeout=5) as lease:
+        assert not (await lock.inspect()).in_cooldown
+    for info in (await lock.inspect(), (await client.list_locks()).locks["a"]):
+        assert (info.held, info.holder, info.in_cooldown) == (True, lease.holder, True)
+    await lock.break_lock()
+    assert not (await lock.inspect()).in_cooldown
+
+
+@contract_case
 async def ticket_transfers_lease_to_other_client(harness: BackendHarness) -> None:
     """The lock stays held from `hand_over()` to `adopt()`, and the ticket works only once."""
     client, other_client = await new_client_pair(harness)
@@ -1270,6 +1282,7 @@ SHARED_LOCK_EXCLUSIONS: Final = {
     "break_lock_admits_next_waiter": CANNOT_BE_STOLEN_REASON,
     "task_can_reenter_reentrant_lock": UNSUPPORTED_OPTION_REASON,
     "min_hold_delays_next_acquisition": UNSUPPORTED_OPTION_REASON,
+    "inspect_and_listing_report_a_cooldown": UNSUPPORTED_OPTION_REASON,
     "multi_lock_acquires_all_or_none": EXCLUSIVE_ONLY_REASON,
     "election_reports_leader_and_elects_successor": EXCLUSIVE_ONLY_REASON,
 }

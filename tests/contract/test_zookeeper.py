@@ -18,6 +18,7 @@ ZOOKEEPER_EXCLUSIONS = {
     **dict.fromkeys(
         [
             "min_hold_delays_next_acquisition",
+            "inspect_and_listing_report_a_cooldown",
             "shorter_job_interval_takes_effect",
             "periodic_job_never_runs_early",
             "cron_job_stores_no_more_after_many_ticks",

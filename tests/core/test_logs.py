@@ -202,6 +202,6 @@ asyncio.run(main())
     assert (code, stdout) == (0, "expired\n")
     assert re.fullmatch(
         "Lost the lease on 'x': the TTL expired without an extension\n"
-        "Still waiting for lock 'x' after .*: held by another library .*\n",
+        "Still waiting for lock 'x'.*: held by another library .*\n",
         errors,
     )

@@ -26,7 +26,8 @@ from tests.support.proxy import ChaosProxy
 from tests.support.timing import approx_s
 
 GRACE_S = 5.0
-WARNING = "is still running 5 s after it was told to stop"
+STOP_GRACE_S = 20.0
+WARNING = "after it was told to stop"
 Body = Callable[[], Awaitable[None]]
 
 
@@ -127,7 +128,11 @@ async def in_route(locks: LockClient, body: Body) -> None:
 
 BLOCKS = [in_block, in_reentrant_blocks, in_multi_lock, in_election, in_decorator, in_once]
 WORKERS = [in_job, in_cron_job, in_partitioner]
-STOPPED_BY_FIRST_BURST = [0, *[approx_s(GRACE_S)] * 3]
+
+
+def expect_delays(grace_s: float) -> list[Any]:
+    """Return the `delays` of a default `StubbornBody`, which the second burst stops."""
+    return [0, approx_s(grace_s), approx_s(grace_s + 0.25), approx_s(grace_s + 0.25)]
 
 
 @pytest.mark.parametrize("hold", [*BLOCKS, *WORKERS, in_route])
@@ -139,7 +144,7 @@ async def test_body_that_swallows_cancellations_stops_after_a_loss(
     await body.has_started.wait()
     await lose_lease(locks, "g:n")
     await asyncio.sleep(2 * GRACE_S)
-    assert body.delays == STOPPED_BY_FIRST_BURST
+    assert body.delays == expect_delays(GRACE_S)
     assert list_warnings(caplog) == ["g:n"]
     if hold in WORKERS:
         assert task.cancel()  # It has survived the loss.
@@ -159,13 +164,141 @@ async def test_worker_that_swallows_cancellations_stops_at_shutdown(
     task = asyncio.create_task(hold(locks, body.run))
     await body.has_started.wait()
     task.cancel()
-    await asyncio.sleep(GRACE_S - 0.1)
+    await asyncio.sleep(STOP_GRACE_S + 0.2)
     assert (await locks.lock("g:n").inspect()).held
-    await asyncio.sleep(0.2)
-    assert (body.delays, task.cancelled()) == (STOPPED_BY_FIRST_BURST, True)
+    await asyncio.sleep(0.1)
+    assert (body.delays, task.cancelled()) == (expect_delays(STOP_GRACE_S), True)
+    assert "is still running 20 s after it was told to stop" in caplog.text
     assert not (await locks.lock("g:n").inspect()).held
     assert list_warnings(caplog) == ["g:n"]
     await assert_no_cancellation_remains()
+
+
+@pytest.mark.parametrize("lost_at", [1, 7, 12, 18])
+@pytest.mark.parametrize("hold", WORKERS)
+async def test_loss_shortens_the_time_that_a_worker_has_to_stop(
+    locks: LockClient, caplog: pytest.LogCaptureFixture, hold: Any, lost_at: float
+) -> None:
+    is_cancelled_on_loss = hold is in_partitioner
+    body = StubbornBody(count=1 + is_cancelled_on_loss)
+    task = asyncio.create_task(hold(locks, body.run))
+    await body.has_started.wait()
+    task.cancel()
+    await asyncio.sleep(lost_at)
+    await lose_lease(locks, "g:n")
+    await asyncio.wait([task])
+    expected = [0, *[lost_at] * is_cancelled_on_loss, min(lost_at + GRACE_S, STOP_GRACE_S)]
+    assert body.delays == pytest.approx(expected, abs=0.01)
+    assert list_warnings(caplog) == ["g:n"]
+
+
+class SlowCleanup:
+    """A worker whose cleanup cannot be interrupted, like a thread or a subprocess."""
+
+    def __init__(self) -> None:
+        self.events: list[str] = []
+
+    async def run(self) -> None:
+        self.events.append("started")
+        if "stopping" in self.events:
+            await asyncio.Event().wait()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            self.events.append("stopping")
+            await asyncio.shield(self._clean_up())
+
+    async def _clean_up(self) -> None:
+        await asyncio.sleep(STOP_GRACE_S - 0.1)
+        self.events.append("cleaned up")
+
+
+@pytest.mark.parametrize("ending", ["cancel", "close", "cancel, then close"])
+@pytest.mark.parametrize("hold", WORKERS)
+async def test_successor_waits_for_a_slow_cleanup_at_shutdown(
+    make_client: MakeClient, caplog: pytest.LogCaptureFixture, hold: Any, ending: str
+) -> None:
+    locks, body = make_client(ttl=3), SlowCleanup()
+    task = asyncio.create_task(hold(locks, body.run))
+    await wait_until(lambda: body.events, 60)
+    successor = asyncio.create_task(in_block(make_client(), body.run))
+    if "cancel" in ending:
+        task.cancel()
+        await asyncio.sleep(1)
+    if "close" in ending:
+        await locks.aclose()
+    await asyncio.gather(task, return_exceptions=True)
+    await asyncio.sleep(0.1)  # The lock was released, and not left to expire.
+    assert body.events == ["started", "stopping", "cleaned up", "started"]
+    assert list_warnings(caplog) == []
+    successor.cancel()
+    await asyncio.wait([successor])
+
+
+@pytest.mark.parametrize("schedule", [{}, {"every": 1}, {"cron": "* * * * * *"}])
+async def test_successor_waits_for_a_slow_cleanup_after_max_hold(
+    make_client: MakeClient, schedule: Any
+) -> None:
+    """The TTL is much shorter than the cleanup."""
+    body = SlowCleanup()
+    jobs = [make_client().run_job("n", body.run, max_hold=2, **schedule) for _ in range(2)]
+    tasks = [asyncio.create_task(job) for job in jobs]
+    await wait_until(lambda: len(body.events) >= 4, 60)
+    assert body.events == ["started", "stopping", "cleaned up", "started"]
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)
+
+
+async def test_new_member_waits_for_a_slow_cleanup_on_rebalancing(make_client: MakeClient) -> None:
+    bodies = {name: SlowCleanup() for name in "ab"}
+
+    async def serve(item: str) -> None:
+        await bodies[item].run()
+
+    async with make_client(ttl=3).partitioner("g", list(bodies), serve) as first:
+        await wait_until(lambda: len(first.owned) == 2)
+        async with make_client(ttl=3).partitioner("g", list(bodies), serve) as second:
+            await wait_until(lambda: second.owned, 60)
+            (moved,) = second.owned
+            await asyncio.sleep(0.1)
+            assert bodies[moved].events == ["started", "stopping", "cleaned up", "started"]
+
+
+async def test_closing_client_stops_a_job_that_swallows_cancellations(
+    make_client: MakeClient, redis: Redis
+) -> None:
+    locks, body = make_client(), StubbornBody()
+    task = asyncio.create_task(in_job(locks, body.run))
+    await body.has_started.wait()
+    await locks.aclose()
+    assert body.delays == expect_delays(STOP_GRACE_S)
+    assert not await redis.exists("aiodlock:{g:n}")
+    await asyncio.gather(task, return_exceptions=True)
+
+
+async def test_job_of_a_closing_client_stops_sooner_if_its_lease_expires(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
+    locks, body = make_client(proxy.url, ttl=3), StubbornBody(count=1)
+    task = asyncio.create_task(in_job(locks, body.run))
+    await body.has_started.wait()
+    proxy.black_hole()
+    await locks.aclose()
+    assert body.delays == [0, pytest.approx(3 + GRACE_S, abs=0.05)]
+    await asyncio.gather(task, return_exceptions=True)
+
+
+async def test_cleanup_after_a_swallowed_cancellation_is_not_interrupted(locks: LockClient) -> None:
+    events = []
+    with pytest.raises(LeaseLostError):
+        async with locks.lock("n", ttl=1, auto_extend=False):
+            try:
+                await StubbornBody(count=1).run()
+            finally:
+                await asyncio.sleep(0.2)
+                events.append("cleaned up")
+    assert events == ["cleaned up"]
 
 
 async def test_item_function_that_swallows_cancellations_stops_at_shutdown(
@@ -182,7 +315,7 @@ async def test_item_function_that_swallows_cancellations_stops_at_shutdown(
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(1), locks.partitioner("g", list_items, serve):
             pass
-    assert body.delays == STOPPED_BY_FIRST_BURST
+    assert body.delays == expect_delays(GRACE_S)
 
 
 async def test_max_hold_stops_a_block_that_swallows_cancellations(locks: LockClient) -> None:
@@ -190,15 +323,15 @@ async def test_max_hold_stops_a_block_that_swallows_cancellations(locks: LockCli
     with pytest.raises(LeaseLostError):
         async with locks.lock("n", ttl=1, max_hold=2):
             await body.run()
-    assert body.delays == STOPPED_BY_FIRST_BURST
+    assert body.delays == expect_delays(GRACE_S)
     await assert_no_cancellation_remains()
 
 
 async def test_max_hold_stops_a_job_that_swallows_cancellations(locks: LockClient) -> None:
     body = StubbornBody()
     task = asyncio.create_task(locks.run_job("n", body.run, every=60, max_hold=2))
-    await asyncio.sleep(2 + GRACE_S + 0.01)
-    assert body.delays == STOPPED_BY_FIRST_BURST
+    await asyncio.sleep(2 + STOP_GRACE_S + 0.26)
+    assert body.delays == expect_delays(STOP_GRACE_S)
     task.cancel()
     await asyncio.wait([task])
 
@@ -214,14 +347,16 @@ async def test_closing_client_releases_the_lock_of_a_block_that_swallows_cancell
     assert not await redis.exists("aiodlock:{g:n}")
 
 
-async def test_cancellations_come_in_a_burst_every_second(
+async def test_bursts_of_cancellations_grow_from_one_to_ten(
     locks: LockClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    body = StubbornBody(count=30)
+    body = StubbornBody(count=75)
     with pytest.raises(LeaseLostError):
         async with locks.lock("n", ttl=1, auto_extend=False):
             await body.run()
-    assert body.delays == [0, *(approx_s(at) for at in (5, 6, 7) for _ in range(10))]
+    bursts = enumerate([*range(1, 11), 10, 10])
+    times = [GRACE_S + index / 4 for index, length in bursts for _ in range(length)]
+    assert body.delays == [0, *map(approx_s, times)]
     assert list_warnings(caplog) == ["n"]
 
 
@@ -326,7 +461,7 @@ async def test_repeated_cancellation_leaves_nothing_behind_in_other_scopes(
     with pytest.RaisesGroup(LeaseLostError, allow_unwrapped=True):
         async with outer, inner:
             await body.run()
-    assert body.delays == STOPPED_BY_FIRST_BURST
+    assert body.delays == expect_delays(GRACE_S)
     assert not await redis.exists("aiodlock:{other}")
     await assert_no_cancellation_remains()
 

@@ -90,7 +90,12 @@ async def test_command_line_breaks_a_lock_that_is_named_like_a_template(
 @pytest.mark.parametrize(("method", "options"), LOCK_METHODS)
 @pytest.mark.parametrize(
     ("lock_options", "call_options", "waited_s"),
-    [({}, {}, 0), ({"wait_timeout": 5}, {}, 5), ({"wait_timeout": 5}, {"wait_timeout": 0}, 0)],
+    [
+        ({}, {}, 0),
+        ({"wait_timeout": None}, {}, 0),
+        ({"wait_timeout": 5}, {}, 5),
+        ({"wait_timeout": 5}, {"wait_timeout": 0}, 0),
+    ],
 )
 async def test_try_acquire_uses_the_wait_timeout_of_the_lock_but_not_of_the_client(
     make_client: MakeClient,
@@ -110,19 +115,28 @@ async def test_try_acquire_uses_the_wait_timeout_of_the_lock_but_not_of_the_clie
         assert asyncio.get_running_loop().time() - started_at == approx_s(waited_s)
 
 
+async def test_try_acquire_waits_without_limit_if_the_call_passes_none(locks: LockClient) -> None:
+    async with locks.lock("n"):
+        trying = asyncio.create_task(locks.lock("n").try_acquire(wait_timeout=None))
+        await asyncio.sleep(100)
+    async with await trying or pytest.fail("the lock was not acquired"):
+        pass
+
+
 @pytest.mark.realtime
 async def test_blocking_try_acquire_uses_the_wait_timeout_of_the_lock(
     server: LockServer, locks: LockClient
 ) -> None:
     def try_acquire() -> bool:
         with sync.LockClient.from_url(server.url) as blocking:
+            assert blocking.lock("busy", wait_timeout=None).try_acquire() is None
             lease = blocking.lock("n", wait_timeout=60).try_acquire()
             return lease is not None and lease.release()
 
     async def is_waiting() -> bool:
         return trying.done() or bool((await locks.lock("n").inspect()).waiters)
 
-    async with locks.lock("n"):
+    async with locks.lock("n"), locks.lock("busy"):
         trying = asyncio.create_task(asyncio.to_thread(try_acquire))
         await wait_until(is_waiting)
     assert await trying

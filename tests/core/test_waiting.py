@@ -823,7 +823,7 @@ async def test_outage_is_logged_once_with_the_address_and_the_cause(
         errors = await asyncio.gather(*waits, return_exceptions=True)
     assert all(isinstance(error, ServerUnreachableError) for error in errors)
     (message,) = [text for text in caplog.messages if text.startswith("Still waiting for lock")]
-    assert re.search(r"\(localhost:1[^)]* has been unavailable for \d+ s\): ", message)
+    assert re.search(r"\(localhost:1[^)]* is unavailable\): ", message)
     assert "nothing listens on virtual port" in message
 
 

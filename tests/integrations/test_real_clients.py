@@ -114,10 +114,16 @@ async def collect_abandoned_sockets(check_leaks: None) -> AsyncIterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def one_early_burst(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A holder that survives the first burst of cancellations never stops."""
+def ten_early_bursts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A holder that survives the first burst of the full length never stops."""
     monkeypatch.setattr(_scope, "CLEANUP_GRACE_S", 0.5)
-    monkeypatch.setattr(_scope, "_BURST_INTERVAL_S", 3600)
+    monkeypatch.setattr(_scope, "STOP_GRACE_S", 0.5)
+    repeat = _scope.RepeatedCancellation._repeat
+    monkeypatch.setattr(
+        _scope.RepeatedCancellation,
+        "_repeat",
+        lambda self, length, number: length > 10 or repeat(self, length, number),
+    )
 
 
 @pytest.mark.parametrize("ending", ["block loses", "job loses", "job is shut down"])

@@ -238,8 +238,8 @@ async def test_run_exceeding_max_hold_is_cancelled_and_reported_as_failed(
 async def test_run_that_ignores_max_hold_cancellation_loses_its_lease(
     make_client: MakeClient, service: JobService
 ) -> None:
-    """The lease ends one TTL after `max_hold`, and another instance takes over."""
-    recorder, ends_at = RecordingObserver(), time.monotonic() + 1.5
+    """The lease ends 20 s plus one TTL after `max_hold`, and another instance takes over."""
+    recorder, ends_at = RecordingObserver(), time.monotonic() + 21.5
 
     async def stubborn(lease: Lease) -> None:
         service.active_runs = 0
@@ -251,8 +251,9 @@ async def test_run_that_ignores_max_hold_cancellation_loses_its_lease(
     service.start(make_client(observer=recorder), ttl=0.3, max_hold=0.3)
     await service.wait_for_runs(1)
     service.start(make_client(), ttl=0.3)
+    await asyncio.sleep(20)
     await service.wait_for_runs(2)
-    assert service.gaps[0] == pytest.approx(0.6, abs=0.005)
+    assert service.gaps[0] == pytest.approx(20.6, abs=0.005)
     assert recorder.last("lost").reason is LostReason.MAX_HOLD
 
 

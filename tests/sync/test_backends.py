@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import re
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -15,7 +16,7 @@ from redis.asyncio import Redis, Sentinel
 from aiodlock.sync import LockClient
 from aiodlock.testing import LockServer
 from tests.support.polling import HANG_TIMEOUT_S, block_until
-from tests.support.processes.base import run_script
+from tests.support.processes.base import run_python, run_script
 from tests.support.servers.etcd import EtcdServer
 from tests.support.servers.redis import (
     SERVICE,
@@ -177,3 +178,27 @@ for block, lease in zip(blocks, leases):
     for backend in urls:
         for name in ("forked", "left by the parent", "left by the child"):
             assert not clients[backend].lock(name).inspect().held, (backend, name)
+
+
+@pytest.mark.parametrize(
+    ("client_type", "connections"),
+    [("async", "closed"), ("async", "silent"), ("blocking", "closed")],
+)
+@pytest.mark.parametrize("backend", [*URL_BACKENDS, "quorum"])
+def test_copies_of_a_process_snapshot_exclude_each_other(
+    urls: dict[str, str],
+    servers: list[LockServer],
+    backend: str,
+    client_type: str,
+    connections: str,
+) -> None:
+    where = [each.url for each in servers[:3]] if backend == "quorum" else [urls[backend]]
+    name = f"copied-{client_type}-{connections}"
+    code, output, errors = run_python(
+        "-m", "tests.support.processes.snapshot", name, client_type, connections, *where
+    )
+    assert (code, errors) == (0, "")
+    tokens = [int(token) for token in re.findall(r"\d+", output)]
+    steps = " ".join(re.findall("[a-z]+", output))
+    assert steps == "acquired busy released acquired released acquired closed busy released"
+    assert tokens == sorted(set(tokens))

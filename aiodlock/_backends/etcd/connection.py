@@ -105,6 +105,11 @@ class EtcdGateway:
         is_in_background = self._connect_task is not None and not self._connect_task.done()
         return is_in_background or bool(self._new_connection_users)
 
+    @property
+    def last_connection(self) -> asyncio.Transport | None:
+        """The connection of the most recent request."""
+        return self._http.last_connection if self._http else None
+
     async def request(self, method: str, body: Json, *, ignore_code: int | None = None) -> Json:
         """Send a request and return its response.
 

@@ -8,6 +8,10 @@ even if a new leader has renewed them in the meantime. etcd's fix for this bug (
 incomplete as of 3.5.30. The client therefore trusts a renewal only if the etcd leader has not
 changed since the lease was granted. After a leader change, the client moves its keys to new leases,
 which the former leader does not know about.
+
+Copies of one process snapshot start with the same idle leases. If two copies used one, either could
+revoke it and delete the other's key. A copy cannot inherit a working connection, so a lease is
+reused only while a connection from the time of its grant is still open.
 """
 
 from __future__ import annotations
@@ -38,12 +42,14 @@ class EtcdLease:
         expires_at: The earliest time at which the lease can expire, on the local clock.
         epoch: The value of `EtcdGateway.epoch` when the lease was requested. Used to detect whether
             etcd has held a leader election since then.
+        connection: The client's most recently used connection when the lease was granted.
     """
 
     id: str
     ttl_s: int
     expires_at: float
     epoch: int
+    connection: asyncio.Transport | None
 
 
 class EtcdLeasePool:
@@ -65,6 +71,8 @@ class EtcdLeasePool:
                 lease.expires_at > clock.now()
                 and self.is_from_current_term(lease)
                 and await self.keep_alive(lease, valid_until)
+                and lease.connection is not None
+                and not lease.connection.is_closing()
             ):
                 return lease
         return await self.grant(ttl)
@@ -80,7 +88,9 @@ class EtcdLeasePool:
         # request, so that the lease is treated as outdated if an election happens in the meantime.
         ttl_s, sent_at, epoch = round_up_ttl(ttl), clock.now(), self._gateway.epoch
         response = await self._gateway.request("lease/grant", {"TTL": ttl_s})
-        return EtcdLease(response["ID"], ttl_s, sent_at + ttl_s, epoch)
+        return EtcdLease(
+            response["ID"], ttl_s, sent_at + ttl_s, epoch, self._gateway.last_connection
+        )
 
     def is_from_current_term(self, lease: EtcdLease) -> bool:
         """Return whether `lease` was requested during the latest known Raft term."""

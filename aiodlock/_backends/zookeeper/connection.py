@@ -9,6 +9,10 @@ follower, which answers pings itself and reports them to the leader every `tickT
 that is cut off from the leader still answers, so a reply does not prove that the ping was reported.
 A ping counts as confirmed only when a write, sent at least `tickTime` / 2 after the ping, succeeds.
 A write can succeed only if the follower can reach the leader.
+
+Copies of one process snapshot start with the same session. If two copies used it, either could
+close it and delete the other's znodes. A copy must reconnect before it can create a znode, so a
+client that reconnects keeps its session only if the session has a znode to preserve.
 """
 
 from __future__ import annotations
@@ -47,6 +51,7 @@ _PINGS_PER_TIMEOUT: Final = 16
 _MAX_TIMEOUT_MS: Final = 0x7FFFFFFF
 _CLOSE_TIMEOUT_S: Final = 1.0
 _MAX_LOGINS: Final = 8
+_NO_SESSION: Final = bytes(8) + protocol.pack_fields(bytes(16))
 
 
 class ZooKeeperSession:
@@ -60,6 +65,8 @@ class ZooKeeperSession:
         self, url: ParsedUrl, tls: TlsContext | None, ttl_s: int, request_timeout: float
     ) -> None:
         self.url = url
+        # The contenders whose znodes the server has confirmed, until they leave their queues.
+        self.znode_owners: set[object] = set()
         self.timeout_ms = 0
         self.has_ended = False
         # True if a create request got no response and its znode was not found afterwards. The
@@ -75,7 +82,7 @@ class ZooKeeperSession:
         # that it can still access the znodes that it created before the change.
         self._logins: deque[tuple[str, str]] = deque(maxlen=_MAX_LOGINS)
         self.servers = AddressRotation(random.sample(url.endpoints, len(url.endpoints)))
-        self._credentials = bytes(8) + protocol.pack_fields(bytes(16))  # Session ID and password.
+        self._credentials = _NO_SESSION  # Session ID and password.
         self._connection: ZooKeeperConnection | None = None
         # The error from the last round of connection attempts, if every server failed.
         self._last_error: Exception | None = None
@@ -266,8 +273,15 @@ class ZooKeeperSession:
                 server_hostname=server.endpoint.host if self.tls else None,
             )
         try:
+            is_resumed = self._credentials != _NO_SESSION
             await self._handshake(connection)
             if self.has_ended:
+                return
+            if is_resumed and not self.znode_owners:
+                # Closing the session also removes the znode of a create request that got no reply.
+                await connection.request(protocol.CLOSE)
+                self._credentials = _NO_SESSION
+                await self._connect_to_server(server, timeout_s)
                 return
             for login in tuple(self._logins):
                 await connection.request(protocol.pack_auth(*login))

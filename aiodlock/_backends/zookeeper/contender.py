@@ -150,6 +150,7 @@ class ZooKeeperContender:
         """Stop tracking this contender's znode, once it is gone or can no longer be deleted."""
         if self.queue is not None:
             self.queue.contenders.discard(self)
+            self.queue.session.znode_owners.discard(self)
         if self._timer is not None:
             self._timer.cancel()
         self.queue = self._znode = self._timer = None
@@ -302,6 +303,7 @@ class ZooKeeperContender:
         self.is_in_doubt = False
         queue.container_exists = reply is not None
         if reply:
+            queue.session.znode_owners.add(self)
             return reply.read_stat().czxid
         if container_future is not None and await container_future is None:
             # The parent path given in the URL may not exist yet, so create any missing parts of it.
@@ -324,7 +326,9 @@ class ZooKeeperContender:
         connection.request(_pack_touch(queue, self.znode_prefix))
         await queue.refresh(connection)
         self._znode = next(filter(self._is_own_znode, queue.znodes), None)
-        if self._create_count and self._znode is None and not self._delete_was_sent:
+        if self._znode is not None:
+            queue.session.znode_owners.add(self)
+        elif self._create_count and not self._delete_was_sent:
             queue.session.may_have_orphans = True
         self._predecessor, self.is_in_doubt = None, False
 

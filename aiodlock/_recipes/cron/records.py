@@ -94,7 +94,7 @@ class TickRecords:
             await self._create(backend, older.name, tokens.format_tick_holder(holder, tick), ttl_s)
 
     async def _create(self, backend: Backend, name: str, holder: str, ttl_s: float) -> None:
-        secret = next(tokens.generate_secret_numbers())
+        secret = tokens.generate_secret_number()
         acquisition = EXCLUSIVE_POLICY.create_acquisition(name, holder, secret)
         released = None
         try:

@@ -28,11 +28,10 @@ class PartitionGroup:
         self, get_runtime: Callable[[], ClientRuntime], name: str, options: ResolvedOptions
     ) -> None:
         self._get_or_create_runtime = get_runtime
-        self._options = options
         self.name = validate_stable_name(name)
         self.join_lock = Lock(get_runtime, name, options, _MEMBERSHIP_POLICY)
-        standby_options = options._replace(wait_timeout=None, is_standby=True)
-        self.rejoin_lock = Lock(get_runtime, name, standby_options, _MEMBERSHIP_POLICY)
+        self._standby_options = options._replace(wait_timeout=None, is_standby=True)
+        self.rejoin_lock = Lock(get_runtime, name, self._standby_options, _MEMBERSHIP_POLICY)
         # The name "<group>:" cannot collide with an item's lock, which is named "<group>:<item>",
         # because item names are never empty.
         self.change_signal = Lock(get_runtime, f"{name}:", options, READ_POLICY)
@@ -48,7 +47,7 @@ class PartitionGroup:
     def make_item_lock(self, name: str) -> Lock:
         """Return the lock for one item."""
         lock_name = validate_stable_name(":".join((self.name, validate_name(name))))
-        return Lock(self._get_or_create_runtime, lock_name, self._options)
+        return Lock(self._get_or_create_runtime, lock_name, self._standby_options)
 
     def make_item_locks(self, items: object) -> dict[str, Lock]:
         """Validate the user's item list, and return a mapping from item name to lock."""

@@ -13,8 +13,9 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeAlias
 
+from ..._core import clock
 from ..._core.errors import LeaseLostError, LockError
-from ..._core.lease import Lease
+from ..._core.lease import Lease, get_controller
 from ..._core.lock import Lock
 from ..._core.options import Backoff
 from ..work import FailureBackoff, log_lease_lost, run_work
@@ -84,8 +85,9 @@ class ItemWorker:
         """Wait for a cancelled `serve` call to end.
 
         If the lease is lost during the wait, cancel `serve` again, because another member may now
-        start serving the item. If the calling task is cancelled during the wait, return the
-        `CancelledError` instead of raising it.
+        start serving the item. That does not apply to a closing client, which keeps the lock. If
+        the calling task is cancelled during the wait, return the `CancelledError` instead of
+        raising it.
         """
         assert self.lease is not None
         self.is_stopping, was_held, cancelled = True, self.lease.is_held, None
@@ -94,7 +96,7 @@ class ItemWorker:
                 await asyncio.wait((work_task,))
             except asyncio.CancelledError as cancel_error:
                 cancelled = cancel_error
-                if was_held and not self.lease.is_held:
+                if was_held and get_controller(self.lease).protected_until <= clock.now():
                     was_held = False
                     work_task.cancel()
         return cancelled

@@ -269,7 +269,7 @@ async def test_foreign_lock_without_a_ttl_blocks_and_is_reported(
     with pytest.raises(LockTimeoutError) as error:
         await plain.lock("a").acquire(wait_timeout=60)
     assert (error.value.holder, await redis.ttl("a")) == ("another library", -1)
-    assert "Still waiting for lock 'a' after 0 s" in caplog.text
+    assert "Still waiting for lock 'a': held by" in caplog.text
     assert "s3cret" not in f"{error.value} {[vars(record) for record in caplog.records]}"
 
 

@@ -232,16 +232,33 @@ async def test_lease_has_its_full_ttl_after_waiting(harness: ZooKeeperHarness) -
 # Lost replies and cancellation.
 
 
+@pytest.mark.parametrize("held", [[], ["b"]], ids=["session is replaced", "session is resumed"])
 @pytest.mark.parametrize("close", [True, False], ids=["cut", "silent"])
-async def test_znode_is_recovered_after_the_create_reply_is_lost(
-    harness: ZooKeeperHarness, close: bool
+async def test_lock_has_one_znode_after_the_create_reply_is_lost(
+    harness: ZooKeeperHarness, close: bool, held: list[str]
 ) -> None:
     locks, network = await harness.new_proxied_client(ttl=10)  # Reconnects after 3 s of silence.
     await acquire_and_release(locks)
+    others = [await locks.lock(name).acquire() for name in held]
     fault = network.proxy.drop_replies(matching=harness.request_patterns["acquire"], close=close)
     async with locks.lock("a").acquire(wait_timeout=30) as lease:
-        assert (fault.hits, len(await harness.leftovers())) == (1, 1)
+        assert (fault.hits, len(await harness.leftovers())) == (1, 1 + len(held))
         assert await harness.get_value("a") == expected_value(lease)
+    for other in others:
+        assert await other.release()
+
+
+async def test_znode_found_after_a_lost_reply_survives_the_next_reconnect(
+    harness: ZooKeeperHarness,
+) -> None:
+    locks, network = await harness.new_proxied_client()
+    await acquire_and_release(locks)
+    async with locks.lock("b"):
+        network.proxy.drop_replies(matching=harness.request_patterns["acquire"], close=True)
+        lease = await locks.lock("a").acquire(wait_timeout=30)
+    network.proxy.kill_connections()
+    assert (await locks.lock("a").inspect()).holder == lease.holder
+    assert await lease.release()
 
 
 async def test_znode_with_lost_create_reply_is_deleted_on_cancellation(
