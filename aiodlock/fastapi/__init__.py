@@ -6,13 +6,13 @@
 
 import asyncio
 import contextlib
-import functools
 import inspect
 import logging
 import math
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import lru_cache, partial, wraps
 from typing import Annotated, Any, Final, Literal, TypedDict, Unpack, cast
 
 import anyio
@@ -115,14 +115,16 @@ def install(
             "app.dependency_overrides."
         )
     app.state.aiodlock = locks
-    build_stack = app.build_middleware_stack
+    # Do not look up the class's method yet, because ddtrace may patch it after this call.
+    build_stack = vars(app).get("build_middleware_stack")
 
     # Wrap the list of middleware and not the finished stack, because OpenTelemetry does not
     # instrument an app whose stack starts with an unknown class.
     def build_stack_with_release() -> ASGIApp:
         release = Middleware(_ReleaseMiddleware)
-        app.user_middleware = [release, *app.user_middleware, release]
-        return build_stack()
+        others = [x for x in app.user_middleware if x.cls is not release.cls]
+        app.user_middleware = [release, *others, release]
+        return build_stack() if build_stack else type(app).build_middleware_stack(app)
 
     app.build_middleware_stack = build_stack_with_release  # type: ignore[method-assign]
     for error_class, handler in _make_error_handlers(timeout_status, retry_after).items():
@@ -212,7 +214,9 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
     sending one part of the response or one WebSocket message may block for at most the lock's TTL.
     After that, a warning is logged and the send raises `TimeoutError`, which Starlette turns into
     `WebSocketDisconnect` for a message. If the request is still running one TTL later, because the
-    error was caught or was raised in another task, the request is cancelled.
+    error was caught or was raised in another task, the request is cancelled. However, if the
+    blocked part could complete an HTTP response, the send returns without an error, and the request
+    runs its background tasks and commits. Its client may or may not receive the whole response.
 
     Args:
         name: A template for the lock name, or a dependency that returns the lock name. A template
@@ -261,27 +265,45 @@ class _RequestState:
     releases: contextlib.AsyncExitStack = field(default_factory=contextlib.AsyncExitStack)
     open_middlewares: int = 0
     stall_message: str | None = None
+    # The client may have a complete response once `sent_bytes` reaches `body_bytes`.
+    body_bytes: float = math.inf  # The length that the response has announced, if any.
+    sent_bytes: float = 0  # Includes a send in progress. Infinite from the last part of the body.
 
-    async def send_within_ttl(self, send: Send, message: Message) -> None:
+    async def send_within_ttl(self, scope: Scope, send: Send, message: Message) -> None:
         """Send a message, but do not let a client that has stopped reading keep a lock."""
         if self.stall_message:
+            if self.sent_bytes >= self.body_bytes:
+                return None
             raise TimeoutError(self.stall_message)
         lease = min((x for x in self.tasks if x.is_held), key=lambda x: x.ttl, default=None)
         if lease is None:
             return await send(message)
-        timeout = asyncio.timeout(lease.ttl)
+        if message["type"] == "http.response.start":
+            headers = message["headers"] = list(message.get("headers", ()))  # May be an iterator.
+            has_body = scope["method"] != "HEAD" and message["status"] not in (204, 304)
+            self.body_bytes = float(dict(headers).get(b"content-length", "inf")) if has_body else 0
+        elif message["type"] in ("http.response.body", "http.response.pathsend"):
+            size = len(message.get("body", b"")) if message.get("more_body") else math.inf
+            if 0 < self.sent_bytes < self.body_bytes <= self.sent_bytes + size:
+                # Uvicorn waits for the client to read a part only in the next send. Wait with an
+                # empty part, while the stream is certainly incomplete and can still roll back.
+                await self.send_within_ttl(scope, send, {**message, "body": b"", "more_body": True})
+            self.sent_bytes += size
         try:
-            async with timeout:
+            async with asyncio.timeout(lease.ttl) as timeout:
                 await send(message)
         except TimeoutError:
-            if not timeout.expired():
+            if not timeout.expired():  # type: ignore[possibly-undefined]
                 raise
-            self.stall_message = f"Aborted a request that holds {lease.name!r}: {_STALL_REASON}"
+            self.stall_message = f"Aborted a response that holds {lease.name!r}: {_STALL_REASON}"
             _log.warning("%s", self.stall_message, extra={"lock_name": lease.name})
-            # The error does not end the request if it is caught, or if the sender is another task,
-            # as in a WebSocket broadcast. Leave time for a rollback, and then cancel the request.
-            asyncio.get_running_loop().call_later(lease.ttl, self._cancel_holders)
-            raise TimeoutError(self.stall_message) from None
+            # The server may still deliver the message. If that would complete the response, the
+            # request must go on to commit, however long that takes.
+            if self.sent_bytes < self.body_bytes:
+                # The error does not end the request if it is caught, or if the sender is another
+                # task, as in a WebSocket broadcast. Leave time for a rollback, and then cancel it.
+                asyncio.get_running_loop().call_later(lease.ttl, self._cancel_holders)
+                raise TimeoutError(self.stall_message) from None
 
     def _cancel_holders(self) -> None:
         for task in {task for lease, task in self.tasks.items() if task and lease.is_held}:
@@ -305,7 +327,8 @@ class _ReleaseMiddleware:
         state = scope.get(_STATE_KEY)
         if state is None or not state.open_middlewares:
             state = scope[_STATE_KEY] = _RequestState()
-            send = functools.partial(state.send_within_ttl, send)
+            # Sentry names a span after this function, or after its repr if it has no name.
+            send = wraps(state.send_within_ttl)(partial(state.send_within_ttl, scope, send))
         state.open_middlewares += 1
         try:
             await self.app(scope, receive, send)
@@ -406,7 +429,7 @@ def _make_error_handlers(
     }
 
 
-@functools.lru_cache(maxsize=1024)
+@lru_cache(maxsize=1024)
 def _make_lease_dependency(
     name: str | Callable[..., Any],
     scope: Literal["function", "request"],

@@ -1,17 +1,25 @@
-"""The app for the tests with clients that stop reading. LOCK_SERVER is the lock server's URL."""
+"""The app for the tests with clients that stop reading. LOCK_SERVER is the lock server's URL.
+
+If MIDDLEWARE is set, the app uses `BaseHTTPMiddleware`.
+"""
 
 import asyncio
 import os
+import sys
 from collections.abc import AsyncIterator
 
-from fastapi import Request
-from fastapi.responses import StreamingResponse
+from fastapi import BackgroundTasks, Depends, Request
+from fastapi.middleware.gzip import GZipMiddleware
+from fastapi.responses import Response, StreamingResponse
 
 from aiodlock import LockClient
 from aiodlock.fastapi import Locked
-from tests.integrations.fastapi_apps import create_app
+from tests.integrations.fastapi_apps import PassThroughMiddleware, create_app
 
 app = create_app(LockClient.from_url(os.environ["LOCK_SERVER"], ttl=3))
+app.add_middleware(GZipMiddleware, compresslevel=0)
+if os.environ.get("MIDDLEWARE"):
+    app.add_middleware(PassThroughMiddleware)
 
 
 async def _generate_chunks() -> AsyncIterator[bytes]:
@@ -30,3 +38,21 @@ async def outlast_the_client(request: Request) -> str:
     while (await request.receive())["type"] != "http.disconnect":
         pass
     return "too late"
+
+
+async def _report_outcome(name: str, tasks: BackgroundTasks) -> AsyncIterator[None]:
+    events = list[str]()
+    tasks.add_task(events.append, "background")
+    try:
+        yield
+        events.append("commit")
+    finally:
+        sys.stdout.write(f"outcome of {name}: {' '.join(events) or 'rollback'}\n")
+
+
+@app.get("/download/{name}", dependencies=[Locked("{name}", ttl=5), Depends(_report_outcome)])
+async def download(size: int, parts: int = 0, length: int | None = None) -> Response:
+    if not parts:
+        return Response(bytes(size))
+    headers = {} if length is None else {"Content-Length": str(length)}
+    return StreamingResponse(iter([bytes(size)] * parts), headers=headers)

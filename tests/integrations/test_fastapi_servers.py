@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import AsyncExitStack
 from functools import partial
 
+import httpx2
 import pytest
 from h2.connection import H2Connection
 from redis.asyncio import Redis
@@ -24,6 +26,10 @@ COMMANDS = {
 }
 
 
+async def read_port(process: PythonProcess) -> int:
+    return int((await process.expect_line("unning on")).rpartition(":")[2].split()[0])
+
+
 def build_http2_request(path: str) -> bytes:
     connection = H2Connection()
     connection.initiate_connection()
@@ -40,7 +46,7 @@ async def test_lock_is_freed_when_its_client_no_longer_reads(
     server: LockServer, locks: LockClient, redis: Redis, name: str, client: str
 ) -> None:
     async with PythonProcess(*COMMANDS[name], env={"LOCK_SERVER": server.url}) as process:
-        port = int((await process.expect_line("unning on")).rpartition(":")[2].split()[0])
+        port = await read_port(process)
         with await asyncio.to_thread(socket.create_connection, ("127.0.0.1", port)) as connection:
             if client == "stops reading":
                 connection.sendall(b"GET /stream HTTP/1.1\r\nHost: app\r\n\r\n")
@@ -52,3 +58,63 @@ async def test_lock_is_freed_when_its_client_no_longer_reads(
             async with locks.lock("a", wait_timeout=HANG_TIMEOUT_S):
                 # On an overloaded machine, the lease can expire first. That is logged too.
                 await process.expect_line(" 'a': ")
+
+
+SIZE = 24_000_000  # More than the socket buffers hold.
+DOWNLOADS = {
+    "whole": f"size={SIZE}",
+    "gzip": f"size={SIZE}",
+    "sized-stream": f"size={SIZE}&parts=1&length={SIZE}",
+    "sized-stream-of-two": f"size={SIZE}&parts=2&length={2 * SIZE}",
+    "stream": f"size={SIZE}&parts=1",
+    "stream-of-two": f"size={SIZE}&parts=2",
+}
+
+
+async def is_complete(response: httpx2.Response) -> bool:
+    try:
+        await response.aread()
+    except httpx2.RemoteProtocolError:
+        return False
+    return True
+
+
+@pytest.mark.parametrize("middleware", ["", "middleware"], ids=["plain", "middleware"])
+@pytest.mark.parametrize("name", COMMANDS)
+async def test_slow_client_gets_a_complete_response_exactly_if_its_request_commits(
+    server: LockServer, locks: LockClient, name: str, middleware: str
+) -> None:
+    env = {"LOCK_SERVER": server.url, "MIDDLEWARE": middleware}
+    async with PythonProcess(*COMMANDS[name], env=env) as process, AsyncExitStack() as stack:
+        url = f"http://127.0.0.1:{await read_port(process)}/download/"
+        client = httpx2.AsyncClient(base_url=url, timeout=HANG_TIMEOUT_S, trust_env=False)
+        await stack.enter_async_context(client)
+        responses = {}
+        for download, query in DOWNLOADS.items():
+            headers = {"Accept-Encoding": "gzip" if download == "gzip" else "identity"}
+            request = client.stream("GET", f"{download}?{query}", headers=headers)
+            responses[download] = await stack.enter_async_context(request)
+        outcomes = {}
+        for download in DOWNLOADS:  # Read no response until every lock is free.
+            async with locks.lock(download, wait_timeout=HANG_TIMEOUT_S):
+                line = await process.expect_line("outcome of ")
+            finished, _, outcome = line.partition("outcome of ")[2].partition(": ")
+            outcomes[finished] = outcome
+        for download, response in responses.items():
+            is_success = download in ("whole", "gzip", "sized-stream")
+            assert (download, response.status_code) == (download, 200)
+            assert (download, await is_complete(response)) == (download, is_success)
+            assert outcomes[download] == ("background commit" if is_success else "rollback")
+
+
+async def test_complete_response_commits_if_it_waits_for_http2_flow_control(
+    server: LockServer, locks: LockClient
+) -> None:
+    async with PythonProcess(*COMMANDS["hypercorn"], env={"LOCK_SERVER": server.url}) as process:
+        address = ("127.0.0.1", await read_port(process))
+        with await asyncio.to_thread(socket.create_connection, address) as connection:
+            connection.sendall(build_http2_request("/download/a?size=100000"))
+            await process.expect_line("Aborted a response that holds 'a'")
+            assert (await process.expect_line("outcome of a")).endswith("background commit")
+            async with locks.lock("a", wait_timeout=HANG_TIMEOUT_S):
+                pass

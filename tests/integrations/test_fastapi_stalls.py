@@ -3,14 +3,15 @@
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 
 import pytest
-from fastapi import FastAPI, HTTPException, Request, WebSocket, WebSocketDisconnect
-from fastapi.responses import StreamingResponse
+from fastapi import Depends, FastAPI, HTTPException, Request, WebSocket, WebSocketDisconnect
+from fastapi.responses import Response, StreamingResponse
 from redis.asyncio import Redis
-from starlette.types import Message
+from starlette.background import BackgroundTask
+from starlette.types import Message, Receive, Scope, Send
 
 from aiodlock import LockClient
 from aiodlock.fastapi import Locked
@@ -19,8 +20,8 @@ from tests.support.redis.keys import leftover_keys
 
 TTL_S = 3
 WARNING = (
-    "Aborted a request that holds 'a': its client has gone or stopped reading, and a send blocked "
-    "for a whole TTL"
+    "Aborted a response that holds 'a': its client has gone or stopped reading, and a send "
+    "blocked for a whole TTL"
 )
 
 
@@ -191,3 +192,160 @@ async def test_max_hold_ends_a_trickle_or_a_stalled_upload(
     assert not await redis.exists("aiodlock:{a}")
     with suppress(RuntimeError):  # Starlette cannot send the 409 once the response has started.
         await request
+
+
+# A send that blocks at the end of a response
+
+
+def start(status: int = 200, length: int | None = None) -> Message:
+    headers = [] if length is None else [(b"content-length", b"%d" % length)]
+    return {"type": "http.response.start", "status": status, "headers": headers}
+
+
+def part(body: bytes, *, more: bool = True) -> Message:
+    return {"type": "http.response.body", "body": body, "more_body": more}
+
+
+END = part(b"", more=False)
+PATH = {"type": "http.response.pathsend", "path": "/file"}
+TRAILERS = {"type": "http.response.trailers", "headers": []}
+SLOW_S = 5 * TTL_S
+
+
+class ScriptedResponse(Response):
+    """Sends the given messages, and sleeps for the given numbers of seconds."""
+
+    def __init__(self, *steps: Message | float) -> None:
+        super().__init__()
+        self.steps = steps
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        for step in self.steps:
+            await (asyncio.sleep(step) if isinstance(step, float | int) else send(step))
+        assert self.background is not None
+        await self.background()
+
+
+class Exchange:
+    """A request whose background task and commit each take `SLOW_S`."""
+
+    def __init__(self, app: FastAPI, response: Response) -> None:
+        self.app = app
+        self.events: list[str] = []
+        self.messages: list[Message] = []
+        response.background = BackgroundTask(self._work, "background")
+        dependencies = [Locked("a", ttl=TTL_S), Depends(self._session)]
+
+        @app.api_route("/", methods=["GET", "HEAD"], dependencies=dependencies)
+        async def respond() -> Response:
+            return response
+
+    async def _work(self, event: str) -> None:
+        await asyncio.sleep(SLOW_S)
+        self.events.append(event)
+
+    async def _session(self) -> AsyncIterator[None]:
+        try:
+            yield
+        except BaseException:
+            self.events.append("rollback")
+            raise
+        await self._work("commit")
+
+    async def run(self, blocks: Callable[[Message], bool], method: str = "GET") -> None:
+        async def send(message: Message) -> None:
+            self.messages.append(message)
+            await asyncio.sleep(1000 if blocks(message) else 0)
+
+        scope = {"type": "http", "method": method, "path": "/", "query_string": b"", "headers": []}
+        await self.app(scope, asyncio.Queue[Message]().get, send)
+
+
+COMPLETE: dict[str, tuple[list[Message | float], int]] = {
+    "one part": ([start(length=1), part(b"x", more=False)], 1),
+    "last data": ([start(length=2), part(b"x"), part(b"y"), END], 2),
+    "last data, slow generator": ([start(length=1), part(b"x"), SLOW_S, END], 1),
+    "after the last data": ([start(length=1), part(b"x"), END], 2),
+    "end of a stream": ([start(), part(b"x"), END], 2),
+    "before trailers": ([start(), part(b"x", more=False), TRAILERS], 1),
+    "trailers": ([start(), part(b"x", more=False), TRAILERS], 2),
+    "file path": ([start(length=1), PATH], 1),
+    "length 0": ([start(length=0), END], 0),
+    "204": ([start(204), END], 0),
+    "304": ([start(304, length=1), END], 0),
+    "HEAD": ([start(length=1), part(b"x", more=False)], 0),
+}
+"""The steps of a response, and the index of the one that blocks."""
+
+
+@pytest.mark.parametrize("case", COMPLETE)
+async def test_request_commits_if_the_blocked_send_may_complete_its_response(
+    app: FastAPI, redis: Redis, caplog: pytest.LogCaptureFixture, case: str
+) -> None:
+    steps, index = COMPLETE[case]
+    exchange = Exchange(app, ScriptedResponse(*steps))
+    started = time.monotonic()
+    await exchange.run(lambda x: x is steps[index], "HEAD" if case == "HEAD" else "GET")
+    assert exchange.events == ["background", "commit"]
+    assert exchange.messages[-1] is steps[index]
+    assert elapsed_since(started) == TTL_S + (2 + steps.count(SLOW_S)) * SLOW_S
+    assert await leftover_keys(redis) == []
+    assert caplog.messages == [WARNING]
+
+
+@pytest.mark.parametrize("setup", ["plain", "middleware", "mounted"])
+async def test_complete_response_commits_through_middleware(
+    app: FastAPI, locks: LockClient, setup: str
+) -> None:
+    exchange = Exchange(app, Response(b"x"))
+    if setup != "plain":
+        app.add_middleware(PassThroughMiddleware)
+    if setup == "mounted":
+        exchange.app = create_app(locks)
+        exchange.app.mount("/", app)
+    await exchange.run(lambda message: bool(message.get("body")))
+    assert exchange.events == ["background", "commit"]
+
+
+INCOMPLETE: dict[str, list[Message | float]] = {
+    "one byte short": [start(length=2), part(b"x"), part(b"y"), END],
+    "one byte short of the end": [start(length=2), part(b"x"), part(b"y", more=False)],
+    "generator ends": [start(), part(b"x"), END],
+    "generator blocks": [start(), part(b"x"), 1000, END],
+}
+
+
+@pytest.mark.parametrize("case", INCOMPLETE)
+@pytest.mark.parametrize("setup", ["plain", "middleware"])
+async def test_stream_that_is_cut_short_rolls_back_and_is_not_ended(
+    app: FastAPI, redis: Redis, case: str, setup: str
+) -> None:
+    exchange = Exchange(app, ScriptedResponse(*INCOMPLETE[case]))
+    if setup == "middleware":
+        app.add_middleware(PassThroughMiddleware)
+    started = time.monotonic()
+    with pytest.raises(TimeoutError, match=WARNING):
+        await exchange.run(lambda message: message == part(b"x"))
+    assert exchange.events == ["rollback"]
+    assert exchange.messages[-1] == part(b"x")
+    assert elapsed_since(started) == TTL_S
+    assert await leftover_keys(redis) == []
+
+
+@pytest.mark.parametrize("case", ["one byte short", "one byte short of the end", "generator ends"])
+async def test_stream_rolls_back_if_the_server_blocks_before_it_accepts_the_end(
+    app: FastAPI, case: str
+) -> None:
+    """Like Uvicorn, this server waits for the client to read a part only in the next send."""
+    exchange = Exchange(app, ScriptedResponse(*INCOMPLETE[case]))
+    with pytest.raises(TimeoutError, match=WARNING):
+        await exchange.run(lambda _: part(b"x") in exchange.messages[:-1])
+    assert exchange.events == ["rollback"]
+    assert exchange.messages[1:] == [part(b"x"), part(b"")]
+
+
+async def test_response_in_one_part_reaches_the_server_unchanged(app: FastAPI) -> None:
+    head, body = start(length=1), part(b"x", more=False)
+    exchange = Exchange(app, ScriptedResponse({**head, "headers": iter(head["headers"])}, body))
+    await exchange.run(lambda _: False)
+    assert exchange.messages == [head, body]

@@ -188,6 +188,65 @@ def test_middleware_stack_starts_with_the_class_that_opentelemetry_expects(app: 
     assert isinstance(app.build_middleware_stack(), ServerErrorMiddleware)
 
 
+@pytest.mark.parametrize("order", ["patch install", "install patch", "install patch install"])
+@pytest.mark.parametrize("target", ["class", "app"])
+async def test_tracing_agent_can_wrap_the_middleware_stack(
+    locks: LockClient, counter: Counter, monkeypatch: pytest.MonkeyPatch, order: str, target: str
+) -> None:
+    """OpenTelemetry patches the app, and ddtrace patches its class."""
+    app, traced = FastAPI(), list[str]()
+
+    def patch(owner: Any) -> None:
+        build_stack = owner.build_middleware_stack
+
+        def build_traced_stack(*arguments: FastAPI) -> ASGIApp:
+            stack = build_stack(*arguments)
+
+            async def trace(scope: Scope, receive: Receive, send: Send) -> None:
+                traced.append(scope["path"])
+                await stack(scope, receive, send)
+
+            return trace
+
+        monkeypatch.setattr(owner, "build_middleware_stack", build_traced_stack)
+
+    for step in order.split():
+        if step == "install":
+            install(app, locks)
+        else:
+            patch(FastAPI if target == "class" else app)
+    app.post("/", dependencies=[Locked("item")])(counter.increment)
+    assert await post_concurrently(app, 2) == [200, 200]
+    assert (traced, counter.value) == (["/", "/"], 2)
+
+
+def test_rebuilding_the_stack_or_installing_again_adds_no_middleware(
+    app: FastAPI, locks: LockClient
+) -> None:
+    app.build_middleware_stack()
+    release = app.user_middleware[0].cls
+    app.add_middleware(PassThroughMiddleware)
+    install(app, locks)
+    app.build_middleware_stack()
+    assert [x.cls for x in app.user_middleware] == [release, PassThroughMiddleware, release]
+
+
+async def test_send_has_a_constant_name_for_the_spans_of_sentry(app: FastAPI) -> None:
+    names = set[str]()
+
+    def record_name(inner: ASGIApp) -> ASGIApp:
+        async def call(scope: Scope, receive: Receive, send: Send) -> None:
+            names.add(getattr(send, "__qualname__", str(send)))
+            await inner(scope, receive, send)
+
+        return call
+
+    app.add_middleware(record_name)
+    app.post("/", dependencies=[Locked("item")])(Counter().increment)
+    assert await post_concurrently(app, 2) == [200, 200]
+    assert names == {"_RequestState.send_within_ttl"}
+
+
 def test_session_cannot_depend_on_a_lease_that_ends_before_it(app: FastAPI) -> None:
     async def session(lease: Annotated[Lease, Locked("a", scope="function")]) -> AsyncIterator[int]:
         yield 0
