@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 
+from aiodlock._cli.errors import CommandError, ExitCode
+
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add the `completion` command."""
@@ -19,7 +21,11 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 
 def _run(args: argparse.Namespace) -> int:
-    import shtab
+    try:
+        import shtab
+    except ImportError:
+        message = 'completion requires shtab: pip install "aiodlock[completion]"'
+        raise CommandError(message, ExitCode.SOFTWARE) from None
 
     if args.shell == "zsh":
         # zsh does not suggest options at a position where it expects an argument such as NAME. Tell

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cli_runner import PseudoTerminal, run_main
+from tests.support.processes.base import run_script
 
 pytestmark = pytest.mark.realtime
 
@@ -55,3 +56,12 @@ def test_script_is_generated_for_the_requested_shell(
 def test_zsh_script_allows_options_before_the_lock_name(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_main("completion", "zsh") == 0
     assert "_guard '^-*' NAME" in capsys.readouterr().out
+
+
+def test_missing_shtab_is_reported_with_the_extra_to_install() -> None:
+    script = (
+        "import sys; sys.modules['shtab'] = None; from aiodlock._cli import main; "
+        "sys.exit(main(['completion', 'bash']))"
+    )
+    message = 'aiodlock: completion requires shtab: pip install "aiodlock[completion]"\n'
+    assert run_script(script) == (70, "", message)  # The shell would evaluate anything on stdout.
