@@ -27,7 +27,8 @@ from tests.support.proxy import ChaosProxy
 from tests.support.servers.redis import HOST, SERVICE, SentinelServer, execute_command, get_info
 
 from .failover_worker import CLIENTS, GRACE, Hold, WorkerSettings
-from .report.markdown import replace_sections
+from .harness.environment import get_commit
+from .report.markdown import format_commit, replace_sections
 
 _DOWN_AFTER_MS: Final = 2000
 _REPLICA_LAG_S: Final = 1.5
@@ -331,10 +332,12 @@ def main() -> int:
     parser.add_argument("--ttl", type=float, default=6.0, help="TTL and grace period (default: 6)")
     parser.add_argument("--page", type=Path, help="update the table in this Markdown file")
     options = parser.parse_args()
+    commit = format_commit(get_commit())
     results = asyncio.run(run_all(rounds=options.rounds, ttl_s=options.ttl))
     table = format_table(results)
     table += (
-        f"\nThe TTL and `failover_grace` were {options.ttl:g} s. The machine had {os.cpu_count()} "
+        f"\nThese results were measured at commit {commit}. "
+        f"The TTL and `failover_grace` were {options.ttl:g} s. The machine had {os.cpu_count()} "
         f"cores and a load average of {os.getloadavg()[1]:.1f}."
     )
     print(table)  # noqa: T201

@@ -113,6 +113,11 @@ def format_number(value: float) -> str:
     return f"{value:.3g}"
 
 
+def format_commit(commit: str) -> str:
+    """Shorten the hash in a result of `get_commit`, keeping any "(dirty)" after it."""
+    return commit[:7] + commit[40:]
+
+
 def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Format a Markdown table."""
     lines = [header, ["---"] * len(header), *rows]
@@ -127,6 +132,15 @@ def get_summary(
     return results.summarize(scenario, client, metric) or results.summarize(
         scenario, variant, metric
     )
+
+
+def format_cut_off(results: BenchmarkResults, scenario: str, client: str, metric: str) -> str:
+    """Return a label such as "over 7 s" if the harness cut the median wait short, or else ""."""
+    wait_ms = get_summary(results, scenario, client, metric)
+    unserved = get_summary(results, scenario, client, "unserved")
+    if metric == "longest_wait_ms" and wait_ms and unserved and unserved.median:
+        return f"over {wait_ms.median / 1000:.2g} s"
+    return ""
 
 
 def get_library_label(client: str) -> str:
@@ -171,9 +185,8 @@ def _render_page_table(
     """Render the medians of the clients that were measured, followed by notes on failed runs."""
     rows = []
     for client in clients:
-        summaries = [get_summary(results, name, client, metric) for name, metric, _ in columns]
-        if any(summaries):
-            cells = (format_number(summary.median) if summary else "" for summary in summaries)
+        cells = [_format_median(results, name, client, metric) for name, metric, _ in columns]
+        if any(cells):
             rows.append((CLIENTS[client].label, *cells))
     table = format_table(("Library", *(heading for _, _, heading in columns)), rows)
     scenarios = dict.fromkeys(name for name, _, _ in columns)
@@ -181,12 +194,18 @@ def _render_page_table(
     return "\n".join([table, "", *notes]).rstrip()
 
 
+def _format_median(results: BenchmarkResults, scenario: str, client: str, metric: str) -> str:
+    if (summary := get_summary(results, scenario, client, metric)) is None:
+        return ""
+    return format_cut_off(results, scenario, client, metric) or format_number(summary.median)
+
+
 def render_environment(results: BenchmarkResults) -> str:
     """Render a paragraph that says how and when the results were measured."""
     environment, machine = results.environment, results.environment["machine"]
     return (
         f"These results were measured on {environment['date'][:10]} at commit "
-        f"{environment['commit'][:7]}{environment['commit'][40:]}, "
+        f"{format_commit(environment['commit'])}, "
         f"with {environment['python']} and {environment['server']}. "
         f"The clients and servers shared one machine ({machine['cpu']}, {machine['cores']} cores), "
         f"whose load average was {machine['load']:.1f} at the start. "
@@ -265,8 +284,12 @@ def _get_metric_names(results: BenchmarkResults, scenario: str, client: str) -> 
 def _format_client_cells(
     results: BenchmarkResults, scenario: str, client: str, columns: Sequence[str]
 ) -> Sequence[str]:
-    summaries = (results.summarize(scenario, client, column) for column in columns)
-    return (CLIENTS[client].label, *map(_format_median_and_range, summaries))
+    cells = (
+        format_cut_off(results, scenario, client, column)
+        or _format_median_and_range(results.summarize(scenario, client, column))
+        for column in columns
+    )
+    return (CLIENTS[client].label, *cells)
 
 
 def describe_failures(results: BenchmarkResults, scenario: str) -> Iterator[str]:

@@ -14,7 +14,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from ..harness.results import BenchmarkResults
-from .markdown import LIBRARIES, get_library_label, get_summary
+from .markdown import LIBRARIES, format_cut_off, get_library_label, get_summary
 
 COLORS: Final = {
     "paper": "#ffffff", "text": "#1f2430", "grid": "#dde1e8",
@@ -73,11 +73,16 @@ def write_plots(results: BenchmarkResults, directory: Path) -> list[Path]:
         return []
     clients = sorted(waits_s, key=waits_s.__getitem__, reverse=True)
     values = [waits_s[client] for client in clients]
+    labels = [
+        format_cut_off(results, "handoff-100", client, "longest_wait_ms")
+        or f"{wait:.{1 if wait >= 1 else 2}f} s"
+        for client, wait in zip(clients, values, strict=True)
+    ]
     path = directory / "longest-wait.svg"
     with _draw_chart(path, "Longest wait with 100 tasks competing for one lock") as axes:
         colors = [COLORS["aiodlock" if client == "aiodlock" else "others"] for client in clients]
         bars = axes.barh(list(map(get_library_label, clients)), values, height=0.7, color=colors)
-        axes.bar_label(bars, [f"{wait:.{1 if wait >= 1 else 2}f} s" for wait in values], padding=5)
+        axes.bar_label(bars, labels, padding=5)
         axes.set_xticks([])
         axes.spines["bottom"].set_visible(False)
     return [path]

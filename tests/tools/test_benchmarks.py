@@ -7,6 +7,7 @@ import json
 import shutil
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -128,6 +129,37 @@ def test_chart_is_reproducible_and_has_a_dark_theme(tmp_path: Path) -> None:
     assert path.read_text() == svg
     assert "prefers-color-scheme: dark" in svg
     assert ": #" not in svg.partition("</style>")[2], "a color ignores the theme"
+
+
+@pytest.mark.parametrize(("unserved", "is_cut_off"), [((52, 0, 52), True), ((0, 52, 0), False)])
+def test_wait_that_the_harness_cut_short_is_labeled_as_a_lower_bound(
+    unserved: tuple[int, ...], is_cut_off: bool, tmp_path: Path
+) -> None:
+    from benchmarks.report.plots import write_plots
+
+    runs = [
+        RunResult("handoff-100", "coredis", number, {"longest_wait_ms": 6996, "unserved": count})
+        for number, count in enumerate(unserved, 1)
+    ]
+    saved = BenchmarkResults.load(ROOT / "docs/benchmarks/results.json")
+    results = dataclasses.replace(saved, runs=runs)
+    page = Path(shutil.copy(ROOT / "docs/benchmarks.md", tmp_path))
+    markdown.update_page(page, results)
+    (chart,) = write_plots(results, tmp_path)
+    row = f"| coredis Lock | {'over 7 s' if is_cut_off else 6996} |"
+    assert row in page.read_text("utf-8")
+    assert row in markdown.render_report(results)
+    assert (">over 7 s<" if is_cut_off else ">7.0 s<") in chart.read_text()
+
+
+def test_failover_table_names_its_commit(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(failover, "run_all", mock.AsyncMock(return_value={}))
+    monkeypatch.setattr(failover, "get_commit", lambda: f"{'0123456789' * 4} (dirty)")
+    monkeypatch.setattr("sys.argv", ["failover"])
+    assert failover.main() == 0
+    assert "measured at commit 0123456 (dirty)." in capsys.readouterr().out
 
 
 @pytest.mark.timeout(600)  # Each step of a scenario has its own limit, whose error names the step.
