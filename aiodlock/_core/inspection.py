@@ -100,7 +100,8 @@ class LockListing:
     Args:
         locks: The state of each lock that is held or has waiters, keyed and sorted by name.
         is_complete: False if locks may be missing, because more than `limit` names matched or a
-            node is in `unreachable`.
+            node is in `unreachable`. While a Redis Cluster is being resharded, a lock can be
+            missing even if this is True.
         unreachable: The error message for each Redis Cluster or Redlock node whose locks could not
             be read, keyed by address.
     """
