@@ -56,6 +56,7 @@ PROBE_INTERVAL_S: Final = 0.1
 # The watchdog extends a lease when two thirds of its TTL remain. If the event loop is blocked and
 # less than `_OVERDUE_FRACTION` of the TTL remains, the watchdog has missed that extension.
 _OVERDUE_FRACTION: Final = 0.6
+_RETRY_MAX_S: Final = 1.0
 _MAX_STACK_FRAMES: Final = 30
 _MUTEX_WAIT_S: Final = 0.01
 
@@ -371,17 +372,18 @@ class StallGuard:
         )
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: self._allow_retry(batch))
+
+    def _allow_retry(self, batch: list[_LeaseCopy]) -> None:
+        for lease in batch:
+            self._retry_at.pop(lease.controller, None)
 
     async def _extend(
         self, backend: Backend, batch: list[_LeaseCopy], timeout: float, stalled_at: float
     ) -> None:
         """Extend the leases with one request. If the request fails, `_run` retries later."""
         sent_at = clock.now()
-        try:
-            responses = await backend.extend(batch, ttl_ms=batch[0].request.ttl_ms, timeout=timeout)
-        finally:
-            for lease in batch:
-                self._retry_at.pop(lease.controller, None)
+        responses = await backend.extend(batch, ttl_ms=batch[0].request.ttl_ms, timeout=timeout)
         for lease, response in zip(batch, responses, strict=True):
             async with _locked_async():
                 # The client may have released the lease while the request was in flight. The server
@@ -399,6 +401,9 @@ class StallGuard:
             elif isinstance(response, Exception) and self._failure_logged_at != stalled_at:
                 self._failure_logged_at = stalled_at
                 self._warn_about_failure(lease.controller, response)
+        if any(isinstance(response, Exception) for response in responses):
+            # Without a pause, every probe would repeat the request for as long as an outage lasts.
+            await asyncio.sleep(min(_RETRY_MAX_S, (batch[0].deadline - clock.now()) / 8))
 
     def _warn_about_failure(self, controller: LeaseController, error: Exception) -> None:
         message = "Failed to extend the lease on %r while the event loop is blocked: %s"

@@ -123,20 +123,6 @@ async def test_loss_between_two_retries_is_reported_at_the_deadline(
         await lease.release()
 
 
-async def test_lease_that_fails_its_batch_is_retried_alone(
-    locks: LockClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(
-        _clock, "compute_due_tick", lambda now, _: int(now / _clock.TIMER_TICK_S) + 20
-    )
-    bad, good = await asyncio.gather(*(locks.lock(n, ttl=3).acquire() for n in ("bad", "good")))
-    requests = break_extensions(monkeypatch, bad, failures=1)
-    await wait_for_renewal(good)
-    assert requests == [["bad", "good"], ["bad"]]
-    assert (bad.state, good.state) == ("at_risk", "held")
-    await asyncio.gather(bad.release(), good.release())
-
-
 async def test_unexpected_backend_error_is_reported_and_retried(
     locks: LockClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

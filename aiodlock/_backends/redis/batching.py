@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -13,7 +14,7 @@ from ..._core.backend import LeaseRef
 from ..._core.errors import LockError, TransientError
 from .commands import AcquisitionState, build_shared_extend_call
 from .connection.executor import ScriptExecutor
-from .connection.protocol import LuaScript, ScriptCall, pack_args
+from .connection.protocol import LuaScript, ScriptCall, is_key_denied, pack_args
 
 EXTEND: Final = LuaScript("extend")
 
@@ -115,6 +116,14 @@ class ExtendBatcher:
                 # rejects calls with keys in different hash slots. Stop batching.
                 self.max_batch = 1
             indexes = call.pending_indexes
+            if error is not None and indexes and not is_key_denied(error):
+                # An error such as BUSY affects every key, and a call for each lease would only add
+                # to the server's load. Try one lease first. Choose it at random, so that a lease
+                # that always fails is not chosen again on every retry.
+                one = indexes.pop(random.randrange(len(indexes)))
+                (results[one],) = await self.extend([leases[one]], ttl_ms, deadline - clock.now())
+                if isinstance(results[one], Exception):
+                    indexes = []
             pending_leases = [leases[index] for index in indexes]
             retried_results = await self._extend_individually(
                 pending_leases, ttl_ms, deadline - clock.now()

@@ -10,6 +10,7 @@ import warnings
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from typing import Any
+from unittest import mock
 
 import pytest
 from redis.asyncio import Redis, RedisCluster
@@ -182,6 +183,53 @@ async def test_waiter_retries_according_to_its_backoff(
         await locks.lock("n", retry=retry).acquire(wait_timeout=0.7)
     tried = [after - calls for after, calls in zip(nodes.script_call_counts(), before, strict=True)]
     assert max(tried) <= 10
+
+
+@pytest.mark.parametrize(
+    ("is_outage", "first_delays"),
+    [
+        pytest.param(False, [0.025 * 1.1**k for k in range(6)], id="busy lock"),
+        pytest.param(True, [0.025, 0.1, 0.2, 0.4, 0.8, 1], id="outage"),
+    ],
+)
+@pytest.mark.virtual
+async def test_default_delays_grow_slowly_except_in_an_outage(
+    nodes: QuorumNodes,
+    locks: LockClient,
+    monkeypatch: pytest.MonkeyPatch,
+    is_outage: bool,
+    first_delays: list[float],
+) -> None:
+    """Either way, they reach one second within ten seconds."""
+    await nodes.set_value(KEY, "another", *range(5))
+    if is_outage:
+        for proxy in nodes.proxies:
+            proxy.drop_replies(10_000, script_sha("acquire"), close=True)
+    monkeypatch.setattr(random, "random", lambda: 0.0)
+    sleep = mock.Mock(wraps=vars(_acquire)["sleep_until_woken"])
+    monkeypatch.setattr(_acquire, "sleep_until_woken", sleep)
+    with pytest.raises(QuorumError if is_outage else LockTimeoutError):
+        await locks.lock("n").acquire(wait_timeout=14)
+    delays = [call.args[1] for call in sleep.call_args_list]
+    assert delays[:6] == pytest.approx(first_delays)
+    assert delays[-4:-1] == [1, 1, 1]
+
+
+@pytest.mark.virtual
+async def test_waiter_is_not_starved_on_a_lock_that_is_idle_half_the_time(
+    nodes: QuorumNodes, locks: LockClient
+) -> None:
+    """Requests arrive at random, 25 times a second, and each holds the lock for 20 ms."""
+
+    async def request() -> None:
+        async with locks.lock("n", wait_timeout=1):
+            await asyncio.sleep(0.02)
+
+    arrivals = random.Random(1)
+    async with asyncio.TaskGroup() as requests:
+        for _ in range(250):
+            requests.create_task(request())
+            await asyncio.sleep(arrivals.expovariate(25))
 
 
 @pytest.mark.virtual

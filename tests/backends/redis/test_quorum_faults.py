@@ -410,6 +410,27 @@ async def test_round_without_a_majority_heals_nothing(
     await nodes.wait_until_clean()
 
 
+@pytest.mark.parametrize("outcome", ["lost", "undecided"])
+@pytest.mark.virtual
+async def test_late_reply_does_not_revive_a_broken_lock(
+    nodes: QuorumNodes, locks: LockClient, outcome: str
+) -> None:
+    """Node 4 reports a missing key to the first extension only after a second one has failed."""
+    lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
+    value = await nodes.wait_for_lease(lease)
+    await nodes.delete(KEY, 4)
+    nodes.proxies[4].delay_replies(0.5, script_sha("confirm"), 1)
+    await lease.extend()
+    await asyncio.sleep(0.2)
+    await nodes.delete(KEY, *range(4 if outcome == "lost" else 2))
+    with pytest.raises(LeaseLostError if outcome == "lost" else TimeoutError):
+        await asyncio.wait_for(lease.extend(), 0.1)
+    await asyncio.sleep(1)
+    assert await nodes.get_values() == [None, None, *[None if outcome == "lost" else value] * 3]
+    await lease.release()
+    await nodes.wait_until_clean()
+
+
 @pytest.mark.virtual
 async def test_lease_released_during_extension_is_not_healed(
     nodes: QuorumNodes, locks: LockClient

@@ -72,7 +72,7 @@ _T = TypeVar("_T")
 
 # A node's reply, or the error if the request failed.
 _NodeReply: TypeAlias = "list[Any] | LockError | TransientError"
-_Repair: TypeAlias = Callable[[], None]
+_Repair: TypeAlias = Callable[[Iterable[int]], None]
 
 # How long `inspect` waits before querying the nodes again if their replies were inconclusive.
 _RETRY_DELAY_S: Final = 0.05
@@ -231,8 +231,10 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         """
         repair = partial(self._restore_lease_on_nodes, contender, ttl_ms, timeout)
         result = await self._confirm_lease(contender, ttl_ms, timeout=timeout, repair=repair)
-        if not isinstance(result, NotOwned) and not contender.is_released:
-            repair()
+        if isinstance(result, NotOwned):
+            contender.is_lost = True
+        else:
+            repair(range(len(self._nodes)))
         return result
 
     async def release(
@@ -516,8 +518,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             contender.node_states[index].mark_lease_missing()
             current_value = None if contender.is_shared else decode_optional_text(reply[1])
             round_.vote(index, current_value, is_yes=False)
-            if round_.has_majority and not contender.is_released:
-                repair()
+            if round_.has_majority:
+                # Repair only this node. Others may have lost the lease since they confirmed it.
+                repair([index])
 
     def _send_fencing_token_to_late_node(self, contender: QuorumContender, index: int) -> None:
         """Send the quorum's fencing token to a node that granted the lock after voting ended.
@@ -531,10 +534,12 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             node.request(call, self._request_timeout, noop)
 
     def _restore_lease_on_nodes(
-        self, contender: QuorumContender, ttl_ms: int, timeout: float
+        self, contender: QuorumContender, ttl_ms: int, timeout: float, indexes: Iterable[int]
     ) -> None:
-        for index, node_state in enumerate(contender.node_states):
-            if not node_state.needs_release and not self._nodes[index].should_skip:
+        if contender.is_released or contender.is_lost:
+            return
+        for index in indexes:
+            if not (contender.node_states[index].needs_release or self._nodes[index].should_skip):
                 self._acquire_on_node(contender, index, ttl_ms, timeout, None)
 
     def _on_release_reply(

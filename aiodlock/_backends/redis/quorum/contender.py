@@ -75,3 +75,4 @@ class QuorumContender:
         self.fencing_token = 0  # 0 if fencing is off or no token has been chosen yet.
         self.is_own = True  # False for `break_lock`, whose failure must have no later effect.
         self.is_released = False  # Once released, the lease must not be restored on any node.
+        self.is_lost = False  # The same applies once a vote has found that the lease is gone.
