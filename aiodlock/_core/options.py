@@ -129,7 +129,7 @@ class ResolvedOptions(NamedTuple):
     request_timeout: float
     min_hold: float | None = None
     # The default of `try_acquire`: the lock's own `wait_timeout` unless None, never the client's.
-    try_wait_timeout: float | None = 0.0
+    try_wait_timeout: float = 0.0
     # True for the locks of `LockClient.run_job` and `LockClient.partitioner`. It is normal to wait
     # a long time for these locks, so a waiter does not log the long-wait warning. It also keeps
     # waiting during a server outage. A holder gets more time to stop (see `run_work`).

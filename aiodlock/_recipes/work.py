@@ -76,8 +76,12 @@ async def run_work(
         cancelled = cancel_error
     has_timed_out = cancelled is None and not work_task.done()
     if was_cancelled := not work_task.done():
+        is_orderly_stop = cancelled is not None and lease.is_held
         RepeatedCancellation(work_task, lease.name, lambda: controller.protected_until).cancel()
         cancelled = await wait_for_exit(work_task) or cancelled
+        if is_orderly_stop and controller.lost_reason not in (None, LostReason.CLOSED):
+            # The caller's cancellation takes precedence, so its block will not report this loss.
+            log_lease_lost(controller.make_lost_error())
     error = _get_task_error(work_task)
     if has_timed_out:
         timeout_error = TimeoutError(f"Timed out after max_hold={max_hold:g} s")

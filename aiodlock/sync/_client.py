@@ -304,7 +304,7 @@ class LockClient:
         lease is left to expire. If you call `close` from inside a `with lock` block, for example in
         a signal handler, that block's lease is also left to expire.
 
-        Takes at most 7 s plus three times `request_timeout`. On Redis, add one `request_timeout`
+        Takes at most 22 s plus three times `request_timeout`. On Redis, add one `request_timeout`
         for every 1,000 leases and waiters. Other backends release fewer at a time. If the call is
         interrupted, it finishes closing before the exception propagates.
         """

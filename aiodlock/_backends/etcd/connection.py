@@ -106,9 +106,10 @@ class EtcdGateway:
         return is_in_background or bool(self._new_connection_users)
 
     @property
-    def last_connection(self) -> asyncio.Transport | None:
-        """The connection of the most recent request."""
-        return self._http.last_connection if self._http else None
+    def connections_opened(self) -> int:
+        """The number of connections opened so far, including any that the next request needs."""
+        http, member = self._http, self._members.current
+        return http.connections_opened + (not http.has_idle_connection(member)) if http else 1
 
     async def request(self, method: str, body: Json, *, ignore_code: int | None = None) -> Json:
         """Send a request and return its response.

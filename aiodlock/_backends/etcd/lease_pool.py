@@ -10,8 +10,8 @@ changed since the lease was granted. After a leader change, the client moves its
 which the former leader does not know about.
 
 Copies of one process snapshot start with the same idle leases. If two copies used one, either could
-revoke it and delete the other's key. A copy cannot inherit a working connection, so a lease is
-reused only while a connection from the time of its grant is still open.
+revoke it and delete the other's key. A copy must open a connection before it can reach etcd, so
+a lease is reused only if the client has opened none since the lease was granted.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ class EtcdLease:
         expires_at: The earliest time at which the lease can expire, on the local clock.
         epoch: The value of `EtcdGateway.epoch` when the lease was requested. Used to detect whether
             etcd has held a leader election since then.
-        connection: The client's most recently used connection when the lease was granted.
+        connections_opened: The value of `EtcdGateway.connections_opened` after the grant.
     """
 
     id: str
     ttl_s: int
     expires_at: float
     epoch: int
-    connection: asyncio.Transport | None
+    connections_opened: int
 
 
 class EtcdLeasePool:
@@ -71,8 +71,7 @@ class EtcdLeasePool:
                 lease.expires_at > clock.now()
                 and self.is_from_current_term(lease)
                 and await self.keep_alive(lease, valid_until)
-                and lease.connection is not None
-                and not lease.connection.is_closing()
+                and lease.connections_opened == self._gateway.connections_opened
             ):
                 return lease
         return await self.grant(ttl)
@@ -89,7 +88,7 @@ class EtcdLeasePool:
         ttl_s, sent_at, epoch = round_up_ttl(ttl), clock.now(), self._gateway.epoch
         response = await self._gateway.request("lease/grant", {"TTL": ttl_s})
         return EtcdLease(
-            response["ID"], ttl_s, sent_at + ttl_s, epoch, self._gateway.last_connection
+            response["ID"], ttl_s, sent_at + ttl_s, epoch, self._gateway.connections_opened
         )
 
     def is_from_current_term(self, lease: EtcdLease) -> bool:

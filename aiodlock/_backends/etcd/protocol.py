@@ -133,7 +133,7 @@ class HttpClient:
         self._tls = tls
         self._scheme = "https" if tls else "http"
         self._connector = _TrackingConnector()
-        self.last_connection: asyncio.Transport | None = None
+        self.connections_opened = 0
         self._session = aiohttp.ClientSession(
             connector=self._connector,
             # aiohttp's default timeout would end a watch after 5 minutes.
@@ -195,7 +195,7 @@ class HttpClient:
             if previous is not None and previous.task() is not task:
                 state.timeout = reuse_timeout
             connector.users[transport], state.may_be_sent = state, True
-            self.last_connection = transport
+            self.connections_opened += state.is_connection_new
             now = asyncio.get_running_loop().time()
             limit.reschedule(None if state.is_stream else now + state.timeout)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import random
+import re
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -14,11 +14,13 @@ from ..._core.backend import LeaseRef
 from ..._core.errors import LockError, TransientError
 from .commands import AcquisitionState, build_shared_extend_call
 from .connection.executor import ScriptExecutor
-from .connection.protocol import LuaScript, ScriptCall, is_key_denied, pack_args
+from .connection.protocol import LuaScript, ScriptCall, pack_args
 
 EXTEND: Final = LuaScript("extend")
 
 _RELEASED_ERROR: Final = TransientError("the lease was already released")
+# Matches the errors of a server that refuses every extension for the time being.
+_OUTAGE_PATTERN: Final = re.compile(r"\b(BUSY|MISCONF|NOREPLICAS|NEWPRIMARY)\b|read.only replica")
 
 
 class ExtendCall(ScriptCall):
@@ -108,22 +110,16 @@ class ExtendBatcher:
             error = failure
         results: dict[int, tuple[int, Any] | LockError | TransientError] = {**call.results}
         # An error on one key can fail the whole batch. Send a separate call for each lease that has
-        # no result yet, so that the error does not affect the other leases.
+        # no result yet, so that the error does not affect the other leases. In an outage, those
+        # calls would only add to the server's load.
         cause = None if error is None else error.__cause__
-        if len(leases) > 1 and (error is None or isinstance(cause, ResponseError)):
+        is_key_error = isinstance(cause, ResponseError) and not _OUTAGE_PATTERN.search(str(cause))
+        if len(leases) > 1 and (error is None or is_key_error):
             if isinstance(cause, ClusterCrossSlotError):
                 # A redis-py client without cluster support is connected to a cluster node, which
                 # rejects calls with keys in different hash slots. Stop batching.
                 self.max_batch = 1
             indexes = call.pending_indexes
-            if error is not None and indexes and not is_key_denied(error):
-                # An error such as BUSY affects every key, and a call for each lease would only add
-                # to the server's load. Try one lease first. Choose it at random, so that a lease
-                # that always fails is not chosen again on every retry.
-                one = indexes.pop(random.randrange(len(indexes)))
-                (results[one],) = await self.extend([leases[one]], ttl_ms, deadline - clock.now())
-                if isinstance(results[one], Exception):
-                    indexes = []
             pending_leases = [leases[index] for index in indexes]
             retried_results = await self._extend_individually(
                 pending_leases, ttl_ms, deadline - clock.now()

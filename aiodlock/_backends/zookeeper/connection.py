@@ -277,14 +277,14 @@ class ZooKeeperSession:
             await self._handshake(connection)
             if self.has_ended:
                 return
+            for login in tuple(self._logins):
+                await connection.request(protocol.pack_auth(*login))
             if is_resumed and not self.znode_owners:
                 # Closing the session also removes the znode of a create request that got no reply.
                 await connection.request(protocol.CLOSE)
                 self._credentials = _NO_SESSION
                 await self._connect_to_server(server, timeout_s)
                 return
-            for login in tuple(self._logins):
-                await connection.request(protocol.pack_auth(*login))
             await connection.request(protocol.SYNC)
             connection.read_timeout_s = self._compute_reply_timeout()
             self._connection, self._last_error = connection, None

@@ -308,3 +308,25 @@ async def test_request_timeout_applies_to_each_page_of_a_listing(
     async with create_client() as locks:
         assert (await locks.list_locks("b*")).is_complete
     assert next(pages, None) is None
+
+
+# Process snapshots.
+
+
+@pytest.mark.parametrize("idle_s", [0, 1])
+async def test_idle_etcd_lease_is_not_used_on_a_new_connection(
+    fake: FakeEtcd, idle_s: float
+) -> None:
+    """In a copy of a process, one request can hang on an old connection while another proceeds."""
+    member = fake.members[0]
+    async with create_client() as locks:
+        for _ in range(2):
+            await acquire_and_release(locks)
+        assert member.count("lease/grant") == 1
+        await asyncio.sleep(idle_s)  # After a short time, the lease is reused without a renewal.
+        member.delays[b64("aiodlock:b/")] = 0.5
+        inspecting = asyncio.create_task(locks.lock("b").inspect())
+        await asyncio.sleep(0.01)
+        await acquire_and_release(locks)
+        assert (member.count("lease/grant"), inspecting.done()) == (2, False)
+        await inspecting

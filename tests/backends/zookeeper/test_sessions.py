@@ -459,6 +459,20 @@ async def test_znodes_are_inaccessible_to_other_users(
         assert await lease.extend() > 20
 
 
+async def test_idle_client_reconnects_to_a_server_that_enforces_a_login() -> None:
+    """Such a server also refuses to close a session before the login."""
+    with ZooKeeperServer("enforce.auth.enabled=true", "enforce.auth.schemes=digest") as server:
+        async with (
+            ChaosProxy(server.port, is_resp=False) as proxy,
+            LockClient.from_url(
+                f"zookeeper://u:p@127.0.0.1:{proxy.port}", request_timeout=30
+            ) as locks,
+        ):
+            token = await acquire_and_release(locks)
+            proxy.kill_connections()
+            assert await acquire_and_release(locks) > token
+
+
 async def test_tls_verifies_certificate_and_host_name(
     harness: ZooKeeperHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
