@@ -153,8 +153,8 @@ async def test_close_releases_many_leases_a_few_at_a_time(
     caplog: pytest.LogCaptureFixture,
     in_blocks: bool,
 ) -> None:
-    """The releases take 20 s, which is longer than the time limit for closing with few leases."""
-    leases = await acquire_many(client, 20 * MAX_IN_FLIGHT, ttl=600)
+    """The releases take 40 s, which is longer than the time limit for closing with few leases."""
+    leases = await acquire_many(client, 40 * MAX_IN_FLIGHT, ttl=600)
     tasks = [asyncio.create_task(hold_until_lost(lease)) for lease in leases if in_blocks]
     await asyncio.sleep(0)
     spy.delay_s = 1

@@ -149,6 +149,16 @@ def test_redis_key_and_channel_names() -> None:
     assert shard_channel == f"aiodlock:inbox:{{invoice:42}}{CLIENT_ID}"
 
 
+async def test_secret_of_an_owner_token_is_not_drawn_in_advance(
+    locks: LockClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Copies of a process snapshot share their memory, but not the system's later random bytes."""
+    await (await locks.lock("a").acquire()).release()
+    monkeypatch.setattr("random._urandom", lambda count: b"\xff" * count)
+    async with locks.lock("a") as lease:
+        assert lease.owner_token == f"{lease.holder}:18446744073709551615"
+
+
 async def test_redis_locks(make_client: MakeClient, redis: Redis) -> None:
     locks = make_client(label="web")
     async with (

@@ -62,11 +62,15 @@ class ZooKeeperHarness(UrlHarness):
     async def get_all_ttls_s(self) -> list[float]:
         return [await self._get_session_timeout_s(path) for path in await self.leftovers()]
 
-    async def _get_session_timeout_s(self, path: str) -> float:
-        """Return the timeout that the server reports for the session that owns the znode."""
+    async def get_session_id(self, path: str) -> int:
+        """Return the ID of the session that owns the znode."""
         reply = await self.request(_zk_protocol.pack_exists(path))
         assert reply is not None
-        owner = int.from_bytes(reply.read_bytes(52)[44:])
+        return int.from_bytes(reply.read_bytes(52)[44:])
+
+    async def _get_session_timeout_s(self, path: str) -> float:
+        """Return the timeout that the server reports for the session that owns the znode."""
+        owner = await self.get_session_id(path)
         (timeout_ms,) = re.findall(
             rf"sid={owner:#x},.*?,to=(\d+)", self.server.send_command("cons")
         )

@@ -248,6 +248,17 @@ async def test_lock_has_one_znode_after_the_create_reply_is_lost(
         assert await other.release()
 
 
+async def test_session_without_znodes_is_replaced_on_reconnect(harness: ZooKeeperHarness) -> None:
+    """Otherwise, copies of a process snapshot would share it."""
+    locks, network = await harness.new_proxied_client()
+    sessions = set()
+    for _ in range(2):
+        async with locks.lock("a"):
+            sessions.add(await harness.get_session_id((await harness.leftovers())[0]))
+        network.proxy.kill_connections()
+    assert len(sessions) == 2
+
+
 async def test_znode_found_after_a_lost_reply_survives_the_next_reconnect(
     harness: ZooKeeperHarness,
 ) -> None:

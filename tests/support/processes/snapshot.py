@@ -34,8 +34,13 @@ def disconnect(number: int, *, is_silent: bool) -> None:
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
     os.dup2(ours.fileno(), number)
+
+    def close_on_first_byte() -> None:
+        with theirs:
+            theirs.recv(1)
+
     if is_silent:
-        threading.Thread(target=lambda: (theirs.recv(1), theirs.close()), daemon=True).start()
+        threading.Thread(target=close_on_first_byte, daemon=True).start()
     else:
         theirs.close()
 
@@ -130,6 +135,7 @@ class Program:
 
 
 if __name__ == "__main__":
-    selectors.DefaultSelector = selectors.PollSelector  # type: ignore[misc]  # epoll is shared.
+    # Forked processes would share an epoll instance.
+    selectors.DefaultSelector = selectors.PollSelector  # type: ignore[misc, assignment]
     logging.disable(logging.WARNING)
     Program(*sys.argv[1:]).run()
