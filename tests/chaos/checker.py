@@ -1,8 +1,8 @@
 """Checks the history of a run against the guarantees in docs/concepts/safety.md.
 
 The checks are the same for every backend. Wherever a check limits a duration, it first subtracts
-the time for which the event loops did not run, to allow for a busy machine. The stalls of the
-servers are not measured.
+the time for which the event loops did not run, to allow for a busy machine. The checks never
+accept aiodlock's own explanation of a lost lease as its cause.
 """
 
 from __future__ import annotations
@@ -15,12 +15,13 @@ from dataclasses import dataclass
 from operator import attrgetter
 
 from tests.chaos.history import Permits, RunHistory
-from tests.chaos.journal import NEVER_NS, HoldInterval, measure_running_s, to_ns
-from tests.chaos.workload import MAX_SECTION_TTLS, PERMITS, select_tasks
+from tests.chaos.journal import NEVER_NS, HoldInterval, measure_running_s, measure_stalled_s, to_ns
+from tests.chaos.workload import MAX_SECTION_TTLS, PERMITS, QUIET_TTLS, is_proxied, select_tasks
 from tests.support.internals import NS_PER_S
 
-REPEAT_CANCEL_AFTER_S = 5.0
-"""The documented time after which aiodlock cancels a former holder's block again."""
+STOP_LIMITS_S = {"sleep": 0.0, "stubborn": 5.25, "client": 6.5}
+"""How long each kind of body may run after a loss. aiodlock cancels a block again after 5 s, and
+twice more 0.25 s later. A stubborn body swallows three cancellations, and so stops at the last."""
 STOP_SLACK_S = 0.25
 """Allowance for one step of a body, and for stalls that are too short to be recorded."""
 PROGRESS_SLACK_S = 1.5
@@ -36,6 +37,8 @@ class CheckResult:
     """The violations and statistics of a run.
 
     Attributes:
+        failed_checks: The names of the checks that found the violations.
+        long_holds: Holds that outlasted `QUIET_TTLS` of their TTLs while there was no fault.
         data_loss_overlaps: Holders whose lock went to another client during their lease, after a
             fault that permits this.
         former_holder_overlaps: Holders whose lock went to another client after their lease, while
@@ -45,7 +48,9 @@ class CheckResult:
     """
 
     violations: list[str]
+    failed_checks: set[str]
     holds: int
+    long_holds: int
     lost_leases: int
     data_loss_overlaps: int
     former_holder_overlaps: int
@@ -68,15 +73,26 @@ def check_history(history: RunHistory) -> CheckResult:
         for rival in rivals
         if _is_overlap_permitted(rival, hold, history)
     }
+    findings = [(check.__name__, violation) for check in CHECKS for violation in check(history)]
     return CheckResult(
-        violations=[violation for check in CHECKS for violation in check(history)],
+        violations=[violation for _, violation in findings],
+        failed_checks={name for name, _ in findings},
         holds=len(holds),
+        long_holds=sum(_is_long_and_quiet(hold, history) for hold in holds),
         lost_leases=sum(hold.was_lost for hold in holds),
         data_loss_overlaps=len(during_lease),
         former_holder_overlaps=len(after_lease - during_lease),
         longest_stop_s=max((measure_stop_s(hold, history) for hold in holds), default=0.0),
         longest_gap_s=max((seconds for _, _, seconds in find_idle_gaps(history)), default=0.0),
         outcomes=sum((log.outcomes for log in history.logs), Counter()),
+    )
+
+
+def _is_long_and_quiet(hold: HoldInterval, history: RunHistory) -> bool:
+    length_ns = to_ns(QUIET_TTLS * history.get_ttl_s(hold))
+    since_ns = hold.leave_ns - length_ns
+    return hold.enter_ns <= since_ns and not any(
+        fault.intersects(since_ns, hold.leave_ns) for fault in history.injected
     )
 
 
@@ -186,33 +202,70 @@ def _pair_with_highest_predecessors(
             yield highest[predecessor], hold
 
 
-def check_fenced_counters(history: RunHistory) -> Iterator[str]:
-    for lock, counter in history.counters.items():
-        if counter.lost_updates:
-            yield f"lost updates: {counter.lost_updates} on the fenced counter of {lock!r}"
-
-
 # Lost leases
 
 
 def check_revocations(history: RunHistory) -> Iterator[str]:
     """Report each lease that a server took away before its deadline without losing data."""
     for hold in history.holds:
-        if hold.end_reason in REVOKED_REASONS:
-            known_ns, is_revoked = hold.stopped_ns, hold.stopped_ns < hold.deadline_ns
-        else:  # A release or a cancellation has these reasons only before the deadline.
-            known_ns, is_revoked = hold.exit_ns, hold.exit_reason in REVOKED_REASONS
+        known_ns = hold.stopped_ns if hold.end_reason in REVOKED_REASONS else hold.exit_ns
         causes: list[Permits] = ["overlaps"]
         if hold.style.mode != "exclusive":
             causes.append("lost shared leases")
-        if is_revoked and not _is_permitted(history, hold.requested_ns, known_ns, *causes):
+        if _is_revoked(hold) and not _is_permitted(history, hold.requested_ns, known_ns, *causes):
             yield f"lease revoked before its deadline: {_describe(history, hold)}"
+
+
+def _is_revoked(hold: HoldInterval) -> bool:
+    if hold.end_reason in REVOKED_REASONS:
+        return hold.stopped_ns < hold.deadline_ns
+    # A release or a cancellation has these reasons only before the deadline.
+    return hold.exit_reason in REVOKED_REASONS
+
+
+def check_causes(history: RunHistory) -> Iterator[str]:
+    """Report each lost lease that neither a fault nor a stall during its last TTL explains.
+
+    Anything earlier is no cause, because the lease was granted or extended afterward. An extension
+    has a third of the TTL before it times out, so stalls must add up to at least that.
+    """
+    for hold in history.holds:
+        if not hold.was_lost or _is_revoked(hold):
+            continue
+        ttl_s = history.get_ttl_s(hold)
+        lost_ns = min(hold.deadline_ns, hold.noticed_ns, max(hold.stopped_ns, hold.exit_ns))
+        span_ns = lost_ns - to_ns(ttl_s), lost_ns
+        if any(
+            fault.intersects(*span_ns) and fault.scope.includes(hold.worker, hold.task)
+            for fault in history.injected
+        ):
+            continue
+        logs = [history.logs[hold.worker], history.server_log]
+        if is_proxied(hold.worker, hold.task):
+            logs.append(history.runner_log)
+        if (stalled_s := measure_stalled_s(logs, *span_ns)) < ttl_s / 3:
+            yield f"lost without a cause: {_describe(history, hold)}; stalls: {stalled_s:.3f} s"
+
+
+def check_notifications(history: RunHistory) -> Iterator[str]:
+    """Report each body that obeys a cancellation, yet was still working beside the next holder.
+
+    This counts steps instead of time, so it needs no allowance for pauses or for a busy machine.
+    An overlap during the lease is left to `check_mutual_exclusion`.
+    """
+    reported = set()
+    for hold, rivals in find_overlaps(history.holds, attrgetter("stopped_ns")):
+        for rival in rivals:
+            is_late = rival.deadline_ns <= hold.enter_ns < rival.working_ns
+            if is_late and rival.style.body == "sleep" and rival not in reported:
+                reported.add(rival)
+                yield f"notified too late: {_describe(history, rival, hold)}"
 
 
 def check_former_holders(history: RunHistory) -> Iterator[str]:
     """Report each body that ran for longer than documented after it had lost its lease."""
     for hold in history.holds:
-        limit_s = 0.0 if hold.style.body == "sleep" else REPEAT_CANCEL_AFTER_S
+        limit_s = STOP_LIMITS_S[hold.style.body]
         if (stop_s := measure_stop_s(hold, history)) > limit_s + STOP_SLACK_S:
             yield f"former holder kept working for {stop_s:.2f} s: {_describe(history, hold)}"
 
@@ -257,7 +310,7 @@ def check_starvation(history: RunHistory) -> Iterator[str]:
     By then, no task has a timeout, and only a critical section that is already running can be slow.
     """
     max_section_s = MAX_SECTION_TTLS * history.max_ttl_s
-    limit_s = history.recovery_s + max_section_s + REPEAT_CANCEL_AFTER_S + PROGRESS_SLACK_S
+    limit_s = history.recovery_s + max_section_s + max(STOP_LIMITS_S.values()) + PROGRESS_SLACK_S
     live_logs = [log for log in history.logs if not log.was_killed]
     for log, task in itertools.product(live_logs, select_tasks(history.locks)):
         label = f"starved: worker {log.worker} task {task}"
@@ -288,8 +341,9 @@ def check_cleanup(history: RunHistory) -> Iterator[str]:
 CHECKS = (
     check_mutual_exclusion,
     check_fencing_tokens,
-    check_fenced_counters,
     check_revocations,
+    check_causes,
+    check_notifications,
     check_former_holders,
     check_progress,
     check_starvation,

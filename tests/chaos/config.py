@@ -75,7 +75,7 @@ class WorkerConfig:
     Attributes:
         clients: The client that connects directly, and the client behind the proxies.
         data_url: A Redis server for the critical sections to call. No fault affects it.
-        folder: The directory for the journal and the fenced counters.
+        folder: The directory for the journal.
         seed: The random seed, which is combined with the worker's number.
         tasks: The tasks to run, as indexes into `workload.STYLES`.
         ttls_s: The TTLs in use. The worker's number selects one of them.

@@ -7,13 +7,14 @@ import dataclasses
 import shutil
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
 from typing import ClassVar, TypeVar
 
 from aiodlock.testing import LockServer
-from tests.chaos.config import ClientConfig
+from tests.chaos.config import HOST, ClientConfig
+from tests.chaos.journal import LAG_THRESHOLD_S, now_ns, to_ns
 from tests.chaos.workload import ALL_LOCKS
 from tests.support.internals import _clock
 from tests.support.proxy import ChaosProxy
@@ -22,6 +23,7 @@ T = TypeVar("T")
 
 RECOVERY_TIMEOUT_S = 90.0
 POLL_INTERVAL_S = 0.1
+PROBE_TIMEOUT_S = 1.0
 
 
 class Deployment(AsyncExitStack, ABC):
@@ -73,6 +75,40 @@ class Deployment(AsyncExitStack, ABC):
     async def get_version(self) -> str:
         """Return the name and version of the server software."""
 
+    @abstractmethod
+    async def probe(self) -> bool:
+        """Send requests that wait for whatever an extension waits for. Return whether they worked.
+
+        The requests do not go through aiodlock or a proxy.
+        """
+
+    @asynccontextmanager
+    async def record_stalls(self, record: Callable[[tuple[int, int]], None]) -> AsyncIterator[None]:
+        """Record the periods in which probes wait or fail."""
+
+        async def monitor() -> None:
+            while True:
+                since_ns = now_ns()
+                try:
+                    async with asyncio.timeout(PROBE_TIMEOUT_S):
+                        has_worked = await self.probe()
+                except OSError:  # This includes the timeout.
+                    has_worked = False
+                if not has_worked:
+                    await asyncio.sleep(POLL_INTERVAL_S)
+                if now_ns() - since_ns > to_ns(LAG_THRESHOLD_S):
+                    record((since_ns, now_ns()))
+                if has_worked:
+                    await asyncio.sleep(POLL_INTERVAL_S)
+
+        task = asyncio.create_task(monitor())
+        try:
+            yield
+        finally:
+            task.cancel()
+            await asyncio.wait((task,))
+        assert task.cancelled(), task.exception()
+
     async def get_leader(self) -> LockServer:
         """Return the server that orders the writes."""
         return self.servers[0]
@@ -107,6 +143,19 @@ class Deployment(AsyncExitStack, ABC):
     def save_logs(self, folder: Path) -> None:
         for server in self.servers:
             shutil.copy(server._log_path, folder / f"server-{server.port}.log")
+
+
+async def probe_each(servers: list[LockServer], request: bytes, expected: bytes) -> bool:
+    """Send `request` to each server, and return whether every reply contains `expected`."""
+
+    async def probe(server: LockServer) -> bool:
+        reader, writer = await asyncio.open_connection(HOST, server.port)
+        with closing(writer):
+            writer.write(request)
+            return bool(await reader.readuntil(expected))
+
+    results = await asyncio.gather(*map(probe, servers), return_exceptions=True)
+    return all(result is True for result in results)
 
 
 async def poll_problem(find_problem: Callable[[], Awaitable[T]], timeout_s: float) -> T:

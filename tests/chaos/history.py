@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal
 
-from tests.chaos.fenced_counter import CounterState
 from tests.chaos.journal import HoldInterval, WaitInterval, WorkerLog
 from tests.chaos.workload import is_proxied
 
@@ -70,27 +69,31 @@ class RunHistory:
     Attributes:
         locks: The locks that the workers used.
         recovery_s: The documented time for which a lock can stay unused after a fault.
-        max_ttl_s: The longest TTL in use.
+        ttls_s: The TTLs in use. A worker's number selects one of them.
         finish_ns: When the workers were asked to acquire their locks once more and finish.
         wall_offset_ns: The wall clock minus the clock used in the journals.
         injected: The injected faults, in order.
         logs: The workers' journals, by the number of the worker.
         runner_log: The lag of the runner, whose event loop also runs the proxies.
-        counters: The fenced counter of each lock.
+        server_log: The periods in which a server kept the runner's probe waiting, as lag.
         leftovers: What remained on the servers after the last release.
     """
 
     locks: tuple[str, ...]
     recovery_s: float
-    max_ttl_s: float
+    ttls_s: tuple[float, ...]
     started_ns: int
     finish_ns: int = 0
     wall_offset_ns: int = 0
     injected: list[InjectedFault] = field(default_factory=list)
     logs: list[WorkerLog] = field(default_factory=list)
     runner_log: WorkerLog = field(default_factory=lambda: WorkerLog(-1))
-    counters: dict[str, CounterState] = field(default_factory=dict)
+    server_log: WorkerLog = field(default_factory=lambda: WorkerLog(-1))
     leftovers: list[str] = field(default_factory=list)
+
+    @property
+    def max_ttl_s(self) -> float:
+        return max(self.ttls_s)
 
     @property
     def all_logs(self) -> list[WorkerLog]:
@@ -105,6 +108,9 @@ class RunHistory:
     @property
     def waits(self) -> list[WaitInterval]:
         return [wait for log in self.logs for wait in log.waits]
+
+    def get_ttl_s(self, hold: HoldInterval) -> float:
+        return self.ttls_s[hold.worker % len(self.ttls_s)]
 
     def get_holds(self, lock: str) -> list[HoldInterval]:
         return [hold for hold in self.holds if hold.style.lock == lock]

@@ -59,10 +59,6 @@ def journal_path(folder: Path, worker: int) -> Path:
     return folder / f"worker-{worker}"
 
 
-def counter_path(folder: Path, lock: str) -> Path:
-    return folder / f"counter-{lock}"
-
-
 class JournalWriter:
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_APPEND | os.O_CREAT | os.O_WRONLY, 0o600)
@@ -80,6 +76,7 @@ class HoldInterval:
         requested_ns: When the acquisition began.
         deadline_ns: The last lease deadline that the body saw.
         noticed_ns: When the body first saw that the lease was no longer held.
+        working_ns: The latest time after which the body still took several steps.
         stopped_ns: When the body really stopped, which may be after the deadline.
         end_reason: `done`, `cancelled` or `lost:<reason>`. If the body never ended, `killed` or
             `open`.
@@ -98,6 +95,7 @@ class HoldInterval:
     end_reason: str = "open"
     exit_reason: str = ""
     exit_ns: int = 0
+    working_ns: int = 0
 
     @property
     def style(self) -> TaskStyle:
@@ -114,8 +112,12 @@ class HoldInterval:
 
     @property
     def was_lost(self) -> bool:
-        """Whether the holder saw its lease lost, other than by expiry without extension."""
-        reasons = {self.end_reason, self.exit_reason} - {"lost:EXPIRED"}
+        """Whether the lease ended before its holder was done, unless it was left to expire."""
+        if self.deadline_ns < self.stopped_ns:
+            return self.style.auto_extend and self.end_reason != "killed"
+        reasons = {self.end_reason, self.exit_reason}
+        if not self.style.auto_extend:
+            reasons.discard("lost:EXPIRED")
         return any(reason.startswith("lost:") for reason in reasons)
 
 
@@ -155,11 +157,15 @@ class WorkerLog:
     stages: set[str] = field(default_factory=set)
     was_killed: bool = False
 
-    def lag_ns(self, start_ns: int, end_ns: int) -> int:
-        """Return how long the event loop did not run between `start_ns` and `end_ns`."""
+    def find_lags(self, start_ns: int, end_ns: int) -> list[tuple[int, int]]:
+        """Return the parts of `lags` that are between `start_ns` and `end_ns`."""
         first = bisect.bisect(self.lags, start_ns, key=itemgetter(1))
         last = bisect.bisect(self.lags, end_ns, key=itemgetter(0))
-        return sum(min(to, end_ns) - max(since, start_ns) for since, to in self.lags[first:last])
+        return [(max(since, start_ns), min(to, end_ns)) for since, to in self.lags[first:last]]
+
+    def lag_ns(self, start_ns: int, end_ns: int) -> int:
+        """Return how long the event loop did not run between `start_ns` and `end_ns`."""
+        return sum(to - since for since, to in self.find_lags(start_ns, end_ns))
 
     def add_line(self, line: str) -> None:
         match line.split(" "):
@@ -194,7 +200,8 @@ class WorkerLog:
                 self.holding[task] = replace(self.holding[task], deadline_ns=instant_ns)
             case ["noticed"]:
                 self.holding[task] = replace(self.holding[task], noticed_ns=instant_ns)
-            case ["leave", deadline, reason]:
+            case ["leave", deadline, working, reason]:
+                self.holding[task] = replace(self.holding[task], working_ns=int(working))
                 self._end_hold(task, instant_ns, int(deadline), reason)
             case ["quit", reason]:
                 self._end_wait(task, instant_ns)
@@ -218,6 +225,17 @@ class WorkerLog:
         requested_ns = self.waiting.pop(task)
         self.waits.append(WaitInterval(self.worker, task, requested_ns, instant_ns))
         return requested_ns
+
+
+def measure_stalled_s(logs: list[WorkerLog], since_ns: int, until_ns: int) -> float:
+    """Return for how much of a period at least one of the logs lagged."""
+    stalled_ns = 0
+    for begin_ns, end_ns in sorted(
+        lag for log in logs for lag in log.find_lags(since_ns, until_ns)
+    ):
+        stalled_ns += max(0, end_ns - max(begin_ns, since_ns))
+        since_ns = max(since_ns, end_ns)
+    return stalled_ns / NS_PER_S
 
 
 def measure_running_s(logs: list[WorkerLog], since_ns: int, until_ns: int) -> float:

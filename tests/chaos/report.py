@@ -19,6 +19,7 @@ def format_report(result: PlanResult) -> str:
     """Return the summary statistics, a table of faults and the list of problems."""
     check = result.check
     counts = f"{result.faults} faults, {check.holds} holds, {check.lost_leases} lost leases"
+    counts += f", {check.long_holds} long holds without a fault"
     overlaps = (
         f"{check.data_loss_overlaps} after data loss, "
         f"{check.former_holder_overlaps} with a former holder"
@@ -49,7 +50,10 @@ def format_summary(results: Sequence[PlanResult], *, commit: str, python: str) -
         check = result.check
         overlaps = (check.data_loss_overlaps, check.former_holder_overlaps)
         counts = (result.faults, check.holds, check.lost_leases, *overlaps, len(check.violations))
-        rows.append([PLANS[result.request.plan].title, *(f"{count:,}" for count in counts)])
+        row = [PLANS[result.request.plan].title, *(f"{count:,}" for count in counts)]
+        if all(fault_type.permits != "overlaps" for fault_type in result.request.fault_types):
+            row[COLUMNS.index("Overlaps after data loss")] = "-"  # Any would be a violation.
+        rows.append(row)
     versions = ", ".join(dict.fromkeys(result.version for result in results))
     return (
         f"{format_table(COLUMNS, rows)}\n\n"

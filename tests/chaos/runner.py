@@ -15,12 +15,11 @@ from tests.chaos.checker import CheckResult, check_history
 from tests.chaos.config import WorkerConfig
 from tests.chaos.deployment import Deployment, poll_problem
 from tests.chaos.faults import ChaosEnvironment, FaultType, inject_fault
-from tests.chaos.fenced_counter import read_counter
 from tests.chaos.history import RunHistory
-from tests.chaos.journal import counter_path, now_ns, record_lag
+from tests.chaos.journal import now_ns, record_lag, to_ns
 from tests.chaos.plans import PLANS
 from tests.chaos.worker_pool import WorkerPool
-from tests.chaos.workload import select_tasks
+from tests.chaos.workload import QUIET_TTLS, select_tasks
 from tests.mutation.mutant import SourceMutation
 from tests.support.internals import NS_PER_S
 
@@ -98,6 +97,8 @@ class PlanResult:
             f"{request.faults} faults": self.faults >= request.faults,
             f"{request.holds} holds": check.holds >= request.holds,
             f"{request.lost_leases} lost leases": check.lost_leases >= request.lost_leases,
+            # A bug can make such a hold impossible, and is then reported as a violation.
+            f"a hold of {QUIET_TTLS} TTLs without a fault": check.long_holds or check.violations,
             str(request.until): request.until(check),
         }
         return [f"goal not reached: {goal}" for goal, is_reached in goals.items() if not is_reached]
@@ -124,7 +125,10 @@ async def run_plan(request: RunRequest, folder: Path) -> PlanResult:
         async with WorkerPool(config) as pool:
             env = ChaosEnvironment(deployment, pool, random.Random(request.seed))
             run = _Run(request, env, version, folder)
-            async with record_lag(run.history.runner_log.lags.append):
+            async with (
+                record_lag(run.history.runner_log.lags.append),
+                deployment.record_stalls(run.history.server_log.lags.append),
+            ):
                 await run.inject_faults()
                 await run.finish()
             return await run.evaluate()
@@ -143,7 +147,7 @@ class _Run:
         self.history = RunHistory(
             self._deployment.locks,
             self._deployment.recovery_s,
-            max(self._deployment.ttls_s),
+            self._deployment.ttls_s,
             started_ns=now_ns(),
             wall_offset_ns=time.time_ns() - now_ns(),
         )
@@ -174,9 +178,6 @@ class _Run:
             )
             pool.broadcast("close")
             await pool.wait_for_stage("closed")
-        history.counters = {
-            lock: read_counter(counter_path(self._folder, lock)) for lock in history.locks
-        }
 
     async def evaluate(self) -> PlanResult:
         """Check the history so far. Until `finish` returns, it has unfinished work."""
@@ -189,20 +190,35 @@ class _Run:
         return PlanResult(self._request, self._version, seconds, stats, check)
 
     async def _schedule_faults(self) -> AsyncIterator[FaultType]:
-        """Yield all fault types in random rounds, and then more until the goals are reached."""
+        """Yield all fault types in random rounds, and then more until the goals are reached.
+
+        A quiet period follows the first round.
+        """
         fault_types = self._request.fault_types
         rng = random.Random(self._request.seed)  # Its sequence does not depend on any timing.
         count = max(len(fault_types), self._request.faults)
         pending: list[FaultType] = []
         for number in range(2 * count + MAX_EXTRA_FAULTS):
+            if number == len(fault_types):
+                await self._keep_quiet()
             if number >= count:
                 result = await self.evaluate()
                 if not result.missed_goals:
                     return
+                if not result.check.long_holds:
+                    await self._keep_quiet()
                 missing = {stats.name for stats in result.fault_stats if not stats.is_exercised}
                 pending = pending or [each for each in fault_types if each.name in missing]
             pending = pending or rng.sample(fault_types, len(fault_types))
             yield pending.pop()
+
+    async def _keep_quiet(self) -> None:
+        """Inject no fault for several TTLs, during which the holders keep their locks."""
+        duration_s = QUIET_TTLS * self.history.max_ttl_s
+        await self._pool.wait_ready()
+        await self._wait_for_progress()
+        self._pool.broadcast(f"hold {now_ns() + to_ns(duration_s)}")
+        await asyncio.sleep(duration_s + max(FAULT_GAP_RANGE_S))
 
     async def _wait_for_progress(self) -> bool:
         """Wait until every lock has had a holder since this call, and return whether it did."""

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import NamedTuple
 
 import pytest
 
+from tests.chaos import checker
 from tests.chaos.checker import CheckResult
+from tests.chaos.history import RunHistory
 from tests.chaos.parallel import start_runs
 from tests.chaos.plans import PLANS
 from tests.chaos.report import format_report
@@ -22,15 +25,77 @@ RUN_TIMEOUT_S = 1200.0
 
 
 class DeliberateBug(NamedTuple):
-    """A bug, the plan and the fault that reveal it, and how the checker's report of it starts."""
+    """A bug, the plan and the fault that reveal it, and the check that must report it."""
 
     mutation: SourceMutation
     plan: str
     fault_name: str
-    violation: str
+    check: Callable[[RunHistory], Iterator[str]]
 
 
+NEVER_EXTENDS = SourceMutation(
+    "aiodlock/_core/watchdog.py",
+    "if not (controller.options.auto_extend and controller.should_keep_extending()):",
+    "if True:",
+)
 BUGS = {
+    # This fault is short, and seldom costs a lease.
+    **{
+        f"{plan}: the watchdog extends no lease": DeliberateBug(
+            NEVER_EXTENDS, plan, "reset connections", checker.check_causes
+        )
+        for plan in ("persistent", "redlock", "postgres", "etcd", "zookeeper")
+    },
+    "a holder is cancelled 0.15 s late": DeliberateBug(
+        SourceMutation(
+            "aiodlock/_core/controller.py",
+            "scope.cancel(self.name)",
+            "self.loop.call_later(0.15, scope.cancel, self.name)",
+        ),
+        "persistent",
+        "cut off from all servers",
+        checker.check_notifications,
+    ),
+    "a waiter stops polling after a failed request": DeliberateBug(
+        SourceMutation(
+            "aiodlock/_core/acquire.py",
+            "return min(max_delay, compute_delay(DEFAULT_BACKOFF, failures - 1))",
+            "return 3600",
+        ),
+        "persistent",
+        "freeze all servers",
+        checker.check_starvation,
+    ),
+    "Redis: a fencing token does not use the clock": DeliberateBug(
+        SourceMutation(
+            "aiodlock/_backends/redis/lua/acquire.lua",
+            "local fencing_token = math.max(last_fencing_token + 1, now_us)",
+            "local fencing_token = last_fencing_token + 1",
+        ),
+        "volatile",
+        "FLUSHALL",
+        checker.check_fencing_tokens,
+    ),
+    "Redis: an extension does not reach the key": DeliberateBug(
+        SourceMutation(
+            "aiodlock/_backends/redis/lua/extend.lua",
+            "1, extend_ttl(lock_key, ttl_ms, ttl_str)",
+            "1, ttl_ms",
+        ),
+        "persistent",
+        "reset connections",
+        checker.check_revocations,
+    ),
+    "Redis: the fencing counter never expires": DeliberateBug(
+        SourceMutation(
+            "aiodlock/_backends/redis/lua/fencing_counter.lua",
+            ", 'EXAT', string.format('%.0f', expires_at_s))",
+            ")",
+        ),
+        "persistent",
+        "reset connections",
+        checker.check_cleanup,
+    ),
     "a former holder is cancelled only once": DeliberateBug(
         SourceMutation(
             "aiodlock/_core/scope.py",
@@ -39,7 +104,7 @@ BUGS = {
         ),
         "persistent",
         "pause a stubborn holder",
-        "former holder kept working",
+        checker.check_former_holders,
     ),
     "Redis: a release does not check the owner": DeliberateBug(
         SourceMutation(
@@ -49,7 +114,7 @@ BUGS = {
         ),
         "persistent",
         "cancel tasks",
-        "too many holders",
+        checker.check_mutual_exclusion,
     ),
     "Redlock: two of five nodes are a majority": DeliberateBug(
         SourceMutation(
@@ -57,7 +122,7 @@ BUGS = {
         ),
         "redlock",
         "kill a majority",
-        "too many holders",
+        checker.check_mutual_exclusion,
     ),
     "Sentinel: locks are granted during the grace period": DeliberateBug(
         SourceMutation(
@@ -67,7 +132,7 @@ BUGS = {
         ),
         "grace",
         "kill the leader",
-        "too many holders",
+        checker.check_mutual_exclusion,
     ),
     "PostgreSQL: a grant does not wait for the standby": DeliberateBug(
         SourceMutation(
@@ -75,7 +140,7 @@ BUGS = {
         ),
         "postgres",
         "promote a lagging standby",
-        "too many holders",
+        checker.check_mutual_exclusion,
     ),
     "etcd: an extension that got no reply counts": DeliberateBug(
         SourceMutation(
@@ -85,7 +150,7 @@ BUGS = {
         ),
         "etcd",
         "cut off from all servers",
-        "too many holders",
+        checker.check_mutual_exclusion,
     ),
     "ZooKeeper: a release takes a lost connection for an expired session": DeliberateBug(
         SourceMutation(
@@ -95,13 +160,17 @@ BUGS = {
         ),
         "zookeeper",
         "kill a majority",
-        "no progress",
+        checker.check_progress,
     ),
 }
 
 
-def has_violation(start: str, check: CheckResult) -> bool:
-    return any(violation.startswith(start) for violation in check.violations)
+FINAL_CHECKS = (checker.check_starvation, checker.check_cleanup)
+"""These checks apply only once a run has finished, so a run cannot continue until they fail."""
+
+
+def has_failed(check_name: str, result: CheckResult) -> bool:
+    return check_name in result.failed_checks
 
 
 @pytest.mark.mutation
@@ -109,8 +178,9 @@ def has_violation(start: str, check: CheckResult) -> bool:
 @pytest.mark.parametrize("name", BUGS)
 def test_plan_catches_deliberate_bug(name: str) -> None:
     bug = BUGS[name]
-    is_caught = partial(has_violation, bug.violation)
-    request = RunRequest(bug.plan, SEED, (bug.fault_name,), until=is_caught, bug=bug.mutation)
+    is_caught = partial(has_failed, bug.check.__name__)
+    until: Callable[[CheckResult], bool] = bool if bug.check in FINAL_CHECKS else is_caught
+    request = RunRequest(bug.plan, SEED, (bug.fault_name,), until=until, bug=bug.mutation)
     with start_runs([request], jobs=1) as [run]:
         result = run.get(RUN_TIMEOUT_S)
     print(format_report(result))
@@ -126,6 +196,10 @@ async def test_deployment_reports_a_held_lock_as_left_behind(name: str) -> None:
         locks = await direct.open(stack, "control")
         async with locks.lock("held").acquire(wait_timeout=60):
             assert await deployment.find_leftovers() != []
+
+
+def test_every_check_has_a_deliberate_bug() -> None:
+    assert {bug.check for bug in BUGS.values()} == set(checker.CHECKS)
 
 
 @pytest.mark.parametrize("name", BUGS)

@@ -47,7 +47,7 @@ SHORT_RUNS = {
             ("kill all servers", "FLUSHALL", "delete keys", "evict keys"),
             until=has_overlap_after_data_loss,
         ),
-        RunRequest("cluster", SEED, ("move a slot",), faults=4),
+        RunRequest("cluster", SEED, ("move a slot", "fail over", "fail over, unreplicated")),
     )
 }
 

@@ -1,26 +1,35 @@
-"""Controls for the checker: each check must fail on a hand-written history that violates it."""
+"""Controls for the checker: each check must fail on a hand-written history that violates it.
+
+`test_bugs.py` shows that a real bug can produce such a history.
+"""
 
 from __future__ import annotations
 
-import contextlib
+import asyncio
 import time
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import pytest
-from redis.asyncio import Redis
 
-from aiodlock import Lease, LockClient
+from tests.chaos.backends.redis import SingleServer
 from tests.chaos.checker import check_history
 from tests.chaos.faults import CLIENT_FAULTS
-from tests.chaos.fenced_counter import CounterState, FencedCounter, StaleTokenError
-from tests.chaos.history import ALL, NOBODY, FaultScope, InjectedFault, Permits, RunHistory
-from tests.chaos.journal import LAG_TICK_S, HoldInterval, WaitInterval, WorkerLog, record_lag, to_ns
+from tests.chaos.history import ALL, NOBODY, PROXIED, FaultScope, InjectedFault, Permits, RunHistory
+from tests.chaos.journal import (
+    LAG_TICK_S,
+    HoldInterval,
+    WaitInterval,
+    WorkerLog,
+    measure_stalled_s,
+    now_ns,
+    record_lag,
+    to_ns,
+)
 from tests.chaos.plans import PLANS
-from tests.chaos.runner import count_effects
+from tests.chaos.report import format_summary
+from tests.chaos.runner import PlanResult, RunRequest, count_effects
 from tests.chaos.workload import ALL_LOCKS, STYLES, select_tasks
-from tests.conftest import MakeClient
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.deep
@@ -30,6 +39,8 @@ STUBBORN, CLIENT = ([style.body for style in STYLES].index(body) for body in ("s
 READ, WRITE, PERMIT = (
     [style.mode for style in STYLES].index(mode) for mode in ("read", "write", "permit")
 )
+NOT_EXTENDED = [style.auto_extend for style in STYLES].index(False)
+TTL_S = 1.0
 FINISH_S = 10.0
 RECOVERY_S = 10.0
 
@@ -39,20 +50,31 @@ def make_hold(
 ) -> HoldInterval:
     """Return a hold that was requested 0.1 s before `enter`. All times are in seconds.
 
-    As on Redis, the default fencing token is the time of the grant in microseconds.
+    The hold is read from journal lines, as a worker would write them. As on Redis, the default
+    fencing token is the time of the grant in microseconds.
     """
-    fields = {"requested": enter - 0.1, "enter": enter, "stopped": stop, **fields}
-    token = fields.pop("token", round(enter * 1e6))
-    reasons = {
-        "end_reason": fields.pop("end_reason", "done"),
-        "exit_reason": fields.pop("exit_reason", ""),
-    }
-    times: dict[str, Any] = {f"{name}_ns": to_ns(seconds) for name, seconds in fields.items()}
-    return HoldInterval(worker, task, fencing_token=token, **reasons, **times)
+    token = fields.get("token", round(enter * 1e6))
+    deadline_ns = to_ns(fields.get("deadline", max(enter + TTL_S, stop + TTL_S / 2)))
+    reason = fields.get("end_reason", "done")
+    log = WorkerLog(worker)
+    log.add_line(f"want {task} {to_ns(fields.get('requested', enter - 0.1))}")
+    log.add_line(f"enter {task} {to_ns(enter)} {token} {min(deadline_ns, to_ns(enter + TTL_S))}")
+    if "noticed" in fields:
+        log.add_line(f"noticed {task} {to_ns(fields['noticed'])}")
+    if reason == "killed":
+        log.record_kill(to_ns(stop))
+    else:
+        working_ns = to_ns(fields.get("working", 0))
+        log.add_line(f"leave {task} {to_ns(stop)} {deadline_ns} {working_ns} {reason}")
+    if fields.get("exit_reason"):
+        log.add_line(f"exit {task} {to_ns(fields.get('exit', stop))} {fields['exit_reason']}")
+    return log.holds[0]
 
 
-def make_fault(permits: Permits, begin: float, end: float | None = None) -> InjectedFault:
-    return InjectedFault("a fault", permits, to_ns(begin), to_ns(end or begin))
+def make_fault(
+    permits: Permits, begin: float, end: float | None = None, scope: FaultScope = ALL
+) -> InjectedFault:
+    return InjectedFault("a fault", permits, to_ns(begin), to_ns(end or begin), scope)
 
 
 def make_run(*holds: HoldInterval, faults: Sequence[InjectedFault] = ()) -> RunHistory:
@@ -66,7 +88,7 @@ def make_run(*holds: HoldInterval, faults: Sequence[InjectedFault] = ()) -> RunH
     for hold in (*holds, *last_holds):
         logs[hold.worker].holds.append(hold)
     return RunHistory(
-        ALL_LOCKS, RECOVERY_S, 1.0, 0, finish_ns=to_ns(FINISH_S), injected=[*faults], logs=logs
+        ALL_LOCKS, RECOVERY_S, (TTL_S,), 0, finish_ns=to_ns(FINISH_S), injected=[*faults], logs=logs
     )
 
 
@@ -76,6 +98,7 @@ def get_violations(run: RunHistory) -> list[str]:
 
 TOO_MANY, DECREASE = "too many holders", "fencing token did not increase"
 REVOKED, KEPT_WORKING = "lease revoked before its deadline", "former holder kept working"
+NO_CAUSE, TOO_LATE = "lost without a cause", "notified too late"
 
 OVERLAP = (make_hold(0, 0.2, 0.4), make_hold(1, 0.3, 0.35))
 # The older lease was granted at 0.1 s and reached its holder 0.1 s later.
@@ -91,6 +114,10 @@ STOLEN = {
 DELETED_PERMIT = make_hold(0, 0.2, 0.3, PERMIT, exit_reason="lost:DELETED", exit=0.3)
 DATA_LOSS = [make_fault("overlaps", 0.25, 0.26)]
 GRACE_FAILOVER = [make_fault("lost shared leases", 0.25, 0.26)]
+OUTAGE = [make_fault("nothing", 0.25, 1.5)]
+# Its last extension was at 2 s. It does not use a proxy.
+EXPIRED = make_hold(0, 0.2, 3.01, deadline=3.0, exit_reason="lost:UNREACHABLE")
+SUCCESSOR = make_hold(1, 1.01, 1.02)
 
 # The holds, the faults, and how the only violation starts, or "" if there must be none.
 HISTORIES: dict[str, tuple[Sequence[HoldInterval], Sequence[InjectedFault], str]] = {
@@ -168,21 +195,57 @@ HISTORIES: dict[str, tuple[Sequence[HoldInterval], Sequence[InjectedFault], str]
     "stolen despite a grace period": ([STOLEN["seen on extend"]], GRACE_FAILOVER, REVOKED),
     "permit deleted": ([DELETED_PERMIT], (), REVOKED),
     "permit deleted despite a grace period": ([DELETED_PERMIT], GRACE_FAILOVER, ""),
-    "stops at the deadline": ([make_hold(0, 0.2, 1.1, deadline=1.0)], (), ""),
-    "stops late": ([make_hold(0, 0.2, 2.0, deadline=1.0)], (), f"{KEPT_WORKING} for 1.00 s"),
-    "stops late after an early loss": (
-        [make_hold(0, 0.2, 2.0, noticed=1.0, deadline=3.0)],
+    "lost with no fault": ([EXPIRED], (), NO_CAUSE),
+    "expired with no error": ([make_hold(0, 0.2, 1.1, deadline=1.0)], (), NO_CAUSE),
+    "given up early": ([make_hold(0, 0.2, 0.3, exit_reason="lost:UNREACHABLE")], (), NO_CAUSE),
+    "left to expire": ([make_hold(0, 0.2, 1.1, NOT_EXTENDED, deadline=1.0)], (), ""),
+    "left to expire, just after its body": (
+        [make_hold(0, 0.2, 0.99, NOT_EXTENDED, deadline=1.0, exit_reason="lost:EXPIRED", exit=1.0)],
         (),
+        "",
+    ),
+    "paused between its body and its release": (
+        [make_hold(0, 0.2, 0.22, exit_reason="lost:LOOP_STALLED", exit=1.5)],
+        OUTAGE,
+        "",
+    ),
+    **{
+        f"lost, with a fault {when}": ([EXPIRED], [fault], expected)
+        for when, fault, expected in (
+            ("in its last TTL", make_fault("nothing", 1.5, 2.1), ""),
+            ("before its last extension", make_fault("nothing", 0.5, 1.9), NO_CAUSE),
+            ("after its deadline", make_fault("nothing", 3.005, 4.0), NO_CAUSE),
+            ("in another worker", make_fault("nothing", 2, 3, FaultScope(worker=1)), NO_CAUSE),
+            ("in the proxies", make_fault("nothing", 2, 3, PROXIED), NO_CAUSE),
+        )
+    },
+    "works beside the next holder": (
+        [make_hold(0, 0.2, 1.05, deadline=1.0, working=1.04), SUCCESSOR],
+        OUTAGE,
+        TOO_LATE,
+    ),
+    "only wakes up beside the next holder": (
+        [make_hold(0, 0.2, 1.05, deadline=1.0, working=0.99), SUCCESSOR],
+        OUTAGE,
+        "",
+    ),
+    "stops at the deadline": ([make_hold(0, 0.2, 1.1, deadline=1.0)], OUTAGE, ""),
+    "stops late": ([make_hold(0, 0.2, 2.0, deadline=1.0)], OUTAGE, f"{KEPT_WORKING} for 1.00 s"),
+    "stops late after an early loss": (
+        [make_hold(0, 0.2, 1.1, noticed=0.55, exit_reason="lost:DELETED")],
+        DATA_LOSS,
         KEPT_WORKING,
     ),
     **{
         f"{STYLES[task].body} body stops after {seconds} s": (
             [make_hold(0, 0.2, 1.0 + seconds, task, deadline=1.0)],
-            (),
+            OUTAGE,
             expected,
         )
-        for task in (STUBBORN, CLIENT)
-        for seconds, expected in ((5.1, ""), (6.0, KEPT_WORKING))
+        for task, seconds, expected in (
+            *((STUBBORN, 5.3, ""), (STUBBORN, 5.6, KEPT_WORKING)),
+            *((CLIENT, 6.5, ""), (CLIENT, 6.8, KEPT_WORKING)),
+        )
     },
 }
 
@@ -197,19 +260,64 @@ def test_checker_reports_only_forbidden_histories(history: str) -> None:
 def test_checker_counts_each_kind_of_permitted_overlap() -> None:
     former_holder = make_hold(0, 1.0, 4.0, STUBBORN, deadline=2.0, exit_reason="lost:UNREACHABLE")
     successors = make_hold(1, 2.5, 2.6, CLIENT), make_hold(1, 2.7, 2.8, CLIENT)
-    result = check_history(make_run(*OVERLAP, former_holder, *successors, faults=DATA_LOSS))
+    result = check_history(
+        make_run(*OVERLAP, former_holder, *successors, faults=[*DATA_LOSS, *OUTAGE])
+    )
     assert result.violations == []
     assert (result.data_loss_overlaps, result.former_holder_overlaps) == (1, 1)
     assert (result.lost_leases, result.longest_stop_s) == (1, 2.0)
 
 
 def test_only_a_pause_of_the_same_worker_excuses_a_late_stop() -> None:
-    run = make_run(make_hold(1, 0.2, 1.3, deadline=0.3))
+    run = make_run(make_hold(1, 0.2, 1.3, deadline=0.3), faults=OUTAGE)
     run.logs[0].lags.append((to_ns(0.25), to_ns(1.25)))
     [violation] = get_violations(run)
     assert violation.startswith(KEPT_WORKING)
     run.logs[1].lags = run.logs[0].lags
     assert get_violations(run) == []
+
+
+@pytest.mark.parametrize(
+    ("lags", "is_excused"),
+    [
+        ({"holder": (2.6, 3.0)}, True),
+        ({"servers": (2.6, 3.0)}, True),
+        ({"holder": (2.6, 2.8), "servers": (2.8, 3.0)}, True),
+        ({"holder": (2.8, 3.0), "servers": (2.8, 3.0)}, False),
+        ({"holder": (1.0, 2.2)}, False),
+        ({"other worker": (2.0, 3.0)}, False),
+        ({"proxies": (2.0, 3.0)}, False),
+    ],
+    ids=str,
+)
+def test_only_stalls_that_could_delay_the_last_extension_excuse_a_loss(
+    lags: dict[str, tuple[float, float]], is_excused: bool
+) -> None:
+    run = make_run(EXPIRED)
+    logs = {"holder": run.logs[0], "other worker": run.logs[1]}
+    logs |= {"servers": run.server_log, "proxies": run.runner_log}
+    for name, (since, until) in lags.items():
+        logs[name].lags.append((to_ns(since), to_ns(until)))
+    assert check_history(run).failed_checks == (set() if is_excused else {"check_causes"})
+
+
+async def test_frozen_server_is_recorded_as_stalled() -> None:
+    log, pause_s = WorkerLog(-1), 1.5
+    async with SingleServer() as deployment:
+        await deployment.start()
+        async with deployment.record_stalls(log.lags.append):
+            deployment.server.pause()
+            since_ns = now_ns()
+            await asyncio.sleep(pause_s)
+            until_ns = now_ns()
+            deployment.server.resume()
+            await wait_until(lambda: log.lags and log.lags[-1][1] > until_ns)
+    assert measure_stalled_s([log], since_ns, until_ns) > pause_s / 2
+
+
+@pytest.mark.parametrize(("stop", "count"), [(3.0, 0), (4.4, 0), (4.6, 1)])
+def test_hold_is_long_only_after_three_ttls_without_a_fault(stop: float, count: int) -> None:
+    assert check_history(make_run(make_hold(0, 0.2, stop), faults=OUTAGE)).long_holds == count
 
 
 async def test_pause_while_lag_is_being_recorded_counts_as_lag() -> None:
@@ -275,9 +383,8 @@ def test_unfinished_work_and_leftovers_are_reported() -> None:
     for line in ("want 0 1", "enter 0 2 7 9", "error an exception"):
         run.logs[0].add_line(line)
     run.logs[1].stages.clear()
-    run.leftovers, run.counters = ["a key"], {"plain": CounterState(commits=1)}
-    lost_update, unfinished, *others = get_violations(run)
-    assert lost_update == "lost updates: 1 on the fenced counter of 'plain'"
+    run.leftovers = ["a key"]
+    unfinished, *others = get_violations(run)
     assert unfinished.startswith("critical section never ended: worker 0 task 0 token 7")
     assert others == [
         "error in worker 0: an exception",
@@ -293,13 +400,13 @@ def test_journal_records_both_the_deadline_and_the_real_stop() -> None:
         "enter 3 2 7 10",
         "extended 3 20",
         "noticed 3 21",
-        "leave 3 50 20 cancelled",
+        "leave 3 50 20 45 cancelled",
     )
     for line in (*lines, "exit 3 51 lost:UNREACHABLE", "want 3 60", "enter 3 61 8 70"):
         log.add_line(line)
     log.record_kill(65)
     assert log.holds == [
-        HoldInterval(0, 3, 1, 2, 7, 20, 21, 50, "cancelled", "lost:UNREACHABLE", 51),
+        HoldInterval(0, 3, 1, 2, 7, 20, 21, 50, "cancelled", "lost:UNREACHABLE", 51, 45),
         HoldInterval(0, 3, 60, 61, 8, deadline_ns=70, stopped_ns=65, end_reason="killed"),
     ]
     assert [hold.leave_ns for hold in log.holds] == [20, 65]
@@ -310,7 +417,6 @@ def test_journal_records_both_the_deadline_and_the_real_stop() -> None:
     [
         ("lost:LOOP_STALLED", ALL, True),
         ("", ALL, False),
-        ("lost:EXPIRED", ALL, False),
         ("lost:LOOP_STALLED", FaultScope(worker=1), False),
         ("lost:LOOP_STALLED", NOBODY, False),
     ],
@@ -352,28 +458,11 @@ def test_only_deployments_that_lose_locks_permit_overlaps() -> None:
         for plan in PLANS.values()
         if any(fault_type.permits == "overlaps" for fault_type in plan.fault_types)
     }
-    assert permissive == {"volatile", "sentinel"}
+    assert permissive == {"volatile", "cluster", "sentinel"}
 
 
-async def test_claim_first_prevents_lost_update_that_write_only_check_allows(
-    make_client: MakeClient, redis: Redis, tmp_path: Path
-) -> None:
-    """After data loss, two holders both read before either writes, in token order."""
-    resource = FencedCounter(tmp_path / "resource")
-
-    async def read_in_section(locks: LockClient) -> tuple[Lease, int, int]:
-        lease = await locks.lock("name").acquire()
-        resource.claim(lease.fencing_token)
-        return lease, *resource.read(lease.fencing_token)
-
-    async with make_client() as first, make_client() as second:
-        old = await read_in_section(first)
-        await redis.flushall()
-        new = await read_in_section(second)
-        for lease, value, loose in (old, new):
-            lease.check()  # Both holders still consider their leases valid.
-            with contextlib.suppress(StaleTokenError):
-                resource.write(lease.fencing_token, value + 1, loose + 1)
-    assert (resource.state.loose_commits, resource.state.loose_lost_updates) == (2, 1)
-    assert (resource.state.commits, resource.state.lost_updates) == (1, 0)
-    assert resource.state.outcomes["write refused"] == 1
+def test_table_has_a_dash_where_no_fault_permits_an_overlap() -> None:
+    check = check_history(make_run())
+    results = [PlanResult(RunRequest(name, 0), "", 0, [], check) for name in ("etcd", "cluster")]
+    rows = format_summary(results, commit="", python="").splitlines()[2:4]
+    assert [row.split(" | ")[4] for row in rows] == ["-", "0"]

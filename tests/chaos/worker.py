@@ -3,6 +3,7 @@
 Run as `python -m tests.chaos.worker <config as JSON>`. The worker reads commands from stdin:
 
 - `cancel`: For `CANCEL_STORM_S`, cancel every attempt at a random point.
+- `hold <time in ns>`: Every critical section with automatic extension lasts at least until then.
 - `finish`: Each task acquires its lock once more, without a timeout, and then ends.
 - `close`: Close the clients.
 
@@ -18,7 +19,7 @@ import os
 import random
 import sys
 import threading
-from collections import Counter
+from collections import Counter, deque
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -37,10 +38,8 @@ from aiodlock import (
     ServerUnreachableError,
 )
 from tests.chaos.config import WorkerConfig
-from tests.chaos.fenced_counter import FencedCounter, StaleTokenError
-from tests.chaos.journal import JournalWriter, counter_path, journal_path, now_ns, record_lag, to_ns
+from tests.chaos.journal import JournalWriter, journal_path, now_ns, record_lag, to_ns
 from tests.chaos.workload import (
-    ALL_LOCKS,
     MAX_SECTION_TTLS,
     PERMITS,
     STYLES,
@@ -49,9 +48,14 @@ from tests.chaos.workload import (
 )
 from tests.mutation.mutant import SourceMutation
 from tests.support import leaks
-from tests.support.internals import _clock, get_controller
+from tests.support.internals import NS_PER_S, _clock, get_controller
 
 TICK_S = 0.04
+SHORT_TICK_S = 0.005
+"""The step of a sleeping body from just before its deadline on, which shows when it is notified."""
+WORKING_STEPS = 3
+"""How many steps show that a body is working. Timers run in order, so however long a process
+stalls, aiodlock can cancel a body within fewer steps of its deadline."""
 MAX_IDLE_S = 1.0
 MAX_SHORT_SECTION_S = 0.005
 MAX_OVERRUN_S = 20.0
@@ -71,7 +75,6 @@ EXPECTED_ERRORS = (
     NotAcquiredError,
     ServerUnreachableError,
     TimeoutError,
-    StaleTokenError,
 )
 
 
@@ -102,9 +105,8 @@ class ChaosWorkload:
 
     def __init__(self, config: WorkerConfig) -> None:
         self.config = config
-        folder = Path(config.folder)
-        self.writer = JournalWriter(journal_path(folder, config.number))
-        self.counters = {lock: FencedCounter(counter_path(folder, lock)) for lock in ALL_LOCKS}
+        self.writer = JournalWriter(journal_path(Path(config.folder), config.number))
+        self.hold_until_ns = 0
         self.data = Redis.from_url(config.data_url)
         self._rng = random.Random(f"{config.seed} {config.number}")
         self._timeouts: set[asyncio.Timeout] = set()
@@ -185,6 +187,8 @@ class ChaosWorkload:
             for timeout in self._timeouts:
                 if not timeout.expired():
                     timeout.reschedule(now + self._rng.uniform(*CANCEL_STORM_DELAYS_S))
+        elif command.startswith("hold "):
+            self.hold_until_ns = int(command.removeprefix("hold "))
         elif command == "finish":
             self._is_finishing = True
         else:
@@ -208,6 +212,7 @@ class LockAttempt:
         self._workload = workload
         self._deadline_ns = 0
         self._swallowed = 0
+        self._steps_ns = deque([0], maxlen=WORKING_STEPS)
 
     async def run(self, lock: Lock) -> None:
         self._record("want", now_ns())
@@ -225,7 +230,7 @@ class LockAttempt:
             self.has_entered = True
             reason = "cancelled"
             try:
-                await (self._work(lease) if self.style.is_shared else self._update_counter(lease))
+                await self._work(lease)
                 reason = "done"
             except Exception as error:
                 reason = classify_error(error)
@@ -233,7 +238,7 @@ class LockAttempt:
             finally:
                 # Read the deadline again, because the lease may have been extended since the last
                 # step.
-                self._record("leave", now_ns(), lease_deadline_ns(lease), reason)
+                self._record("leave", now_ns(), lease_deadline_ns(lease), self._steps_ns[0], reason)
 
     def record_failure(self, reason: str) -> None:
         self._record("exit" if self.has_entered else "quit", now_ns(), reason)
@@ -241,22 +246,13 @@ class LockAttempt:
     def _record(self, event: str, instant_ns: int, *details: object) -> None:
         self._workload.writer.write(event, self.task, instant_ns, *details)
 
-    async def _update_counter(self, lease: Lease) -> None:
-        """Do a slow read-modify-write, which would lose an update without mutual exclusion."""
-        counter = self._workload.counters[self.style.lock]
-        counter.claim(lease.fencing_token)
-        value, loose_value = counter.read(lease.fencing_token)
-        await self._work(lease)
-        if self.style.checks_lease:
-            lease.check()
-        counter.write(lease.fencing_token, value + 1, loose_value + 1)
-
     async def _work(self, lease: Lease) -> None:
         """Work for a random time. If the lease is lost, keep working until aiodlock intervenes."""
         end = _clock.now() + self._workload.choose_duration_s(self.style)
         has_noticed = False
-        while (remaining_s := end - _clock.now()) > 0:
+        while (remaining_s := max(end, self._get_earliest_end()) - _clock.now()) > 0:
             await self._step(lease, min(TICK_S, remaining_s))
+            self._steps_ns.append(now_ns())
             if (deadline_ns := lease_deadline_ns(lease)) != self._deadline_ns:
                 self._deadline_ns = deadline_ns
                 self._record("extended", deadline_ns)
@@ -266,8 +262,13 @@ class LockAttempt:
                 has_noticed, end = True, _clock.now() + MAX_OVERRUN_S
                 self._record("noticed", now_ns())
 
+    def _get_earliest_end(self) -> float:
+        return self._workload.hold_until_ns / NS_PER_S if self.style.auto_extend else 0.0
+
     async def _step(self, lease: Lease, pause_s: float) -> None:
-        if self.style.body == "client":
+        if self.style.body == "sleep" and self._deadline_ns - now_ns() < to_ns(TICK_S):
+            pause_s = SHORT_TICK_S
+        elif self.style.body == "client":
             with contextlib.suppress(RedisTimeoutError):  # The worker was paused during the call.
                 await self._workload.data.incr("calls")
             # redis-py is most likely to swallow a cancellation in a loop with no other `await`.

@@ -11,7 +11,9 @@ READ_WRITE_LOCK, SEMAPHORE = "catalog", "seats"
 ALL_LOCKS = (*EXCLUSIVE_LOCKS, READ_WRITE_LOCK, SEMAPHORE)
 PERMITS = 2
 MAX_SECTION_TTLS = 1.7
-"""The longest critical section, as a multiple of the longest TTL."""
+"""The longest critical section outside a quiet period, as a multiple of the longest TTL."""
+QUIET_TTLS = 3
+"""The length of a quiet period, as a multiple of the longest TTL."""
 
 
 @dataclass(frozen=True)
@@ -26,7 +28,6 @@ class TaskStyle:
         polls: Whether to poll with a backoff instead of waiting in the queue.
         cancel_after_s: Upper bound of the random `asyncio.timeout` around each attempt.
         wait_timeout: The wait timeout of each acquisition.
-        checks_lease: Whether to call `check()` before writing.
     """
 
     lock: str
@@ -39,7 +40,6 @@ class TaskStyle:
     cancel_after_s: float | None = None
     wait_timeout: float | None = None
     uses_try_acquire: bool = False
-    checks_lease: bool = True
 
     @property
     def is_shared(self) -> bool:
@@ -51,10 +51,10 @@ class TaskStyle:
 STYLES = (
     TaskStyle("plain"),
     TaskStyle("plain", polls=True),
-    TaskStyle("plain", on_lost="raise", checks_lease=False),
-    TaskStyle("plain", cancel_after_s=0.5, checks_lease=False),
+    TaskStyle("plain", on_lost="raise"),
+    TaskStyle("plain", cancel_after_s=0.5),
     TaskStyle("plain", polls=True, on_lost="raise", wait_timeout=2.0),
-    TaskStyle("plain", wait_timeout=0.5, uses_try_acquire=True, checks_lease=False),
+    TaskStyle("plain", wait_timeout=0.5, uses_try_acquire=True),
     TaskStyle("plain", auto_extend=False),
     TaskStyle("plain", polls=True, cancel_after_s=0.5),
     TaskStyle("leader", body="stubborn", slow_every=2),

@@ -7,13 +7,15 @@ import asyncio
 from aiodlock.testing import LockServer
 from tests.backends.etcd.harness import EtcdHarness
 from tests.chaos.config import ClientConfig
-from tests.chaos.deployment import Deployment
+from tests.chaos.deployment import Deployment, probe_each
 from tests.chaos.faults import CLIENT_FAULTS, CONSENSUS_FAULTS, ChaosPlan
 from tests.chaos.workload import EXCLUSIVE_LOCKS
 from tests.support.servers.etcd import start_cluster
 
 ELECTION_TIMEOUT_S = 1.0
 EXPIRY_CHECK_INTERVAL_S = 0.5
+WRITE_REQUEST = b'POST /v3/kv/deleterange HTTP/1.0\r\nContent-Length: 14\r\n\r\n{"key":"AQ=="}'
+"""Deletes a key that does not exist, which a majority must still write to disk."""
 
 
 class EtcdCluster(Deployment):
@@ -49,6 +51,9 @@ class EtcdCluster(Deployment):
             return f"the leaders are {leaders}"
         [self._leader] = leaders
         return ""
+
+    async def probe(self) -> bool:
+        return await probe_each(self.servers, WRITE_REQUEST, b"revision")
 
     async def find_leftovers(self) -> list[str]:
         return await EtcdHarness(self._members[0]).leftovers()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import Any
 
 import asyncpg
@@ -27,6 +28,8 @@ from tests.support.servers.redis import kill_or_pause
 
 IS_REPLICATING_SQL = """
 SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'sync'"""
+WRITE_SQL = "SELECT pg_logical_emit_message(true, 'probe', '')"
+"""A transaction that waits for the disk and for the standby, but needs no table."""
 
 
 class SynchronousPair(Deployment):
@@ -35,11 +38,13 @@ class SynchronousPair(Deployment):
     # The longest leases can outlast a promotion.
     ttls_s = (0.5, 1.0, 3.0)
     expiry_s = max(ttls_s)
+    _probe_connection: Any = None
 
     async def start_servers(self) -> ClientConfig:
         self.primary = await self.enter_async_context(ReplicatedPostgres())
         self.standby = await self.enter_async_context(ReplicatedPostgres(self.primary))
         self.servers = [self.primary, self.standby]
+        self.callback(self._close_probe_connection)
         url = "postgresql://postgres@{hosts}/postgres?sslmode=disable"
         return ClientConfig(url, [server.port for server in self.servers])
 
@@ -49,6 +54,23 @@ class SynchronousPair(Deployment):
     async def find_problem(self) -> str:
         is_replicating = await fetch_value(self.primary, IS_REPLICATING_SQL)
         return "" if is_replicating else "the standby is not replicating"
+
+    async def probe(self) -> bool:
+        has_worked = False
+        try:
+            with contextlib.suppress(asyncpg.PostgresError, asyncpg.InterfaceError):
+                if self._probe_connection is None:
+                    self._probe_connection = await asyncpg.connect(self.primary.url, ssl=False)
+                has_worked = bool(await self._probe_connection.execute(WRITE_SQL))
+        finally:
+            if not has_worked:
+                self._close_probe_connection()
+        return has_worked
+
+    def _close_probe_connection(self) -> None:
+        if self._probe_connection is not None:
+            self._probe_connection.terminate()
+            self._probe_connection = None
 
     async def find_leftovers(self) -> list[str]:
         async with PostgresHarness(self.primary.port) as harness:

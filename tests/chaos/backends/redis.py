@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import ClassVar, Literal
 
+from redis.exceptions import ResponseError
+
 from aiodlock.testing import LockServer, lock_server
 from tests.chaos.config import ClientConfig
-from tests.chaos.deployment import Deployment
+from tests.chaos.deployment import Deployment, poll_problem, probe_each, wait_until_solved
 from tests.chaos.faults import (
     CLIENT_FAULTS,
     QUORUM_FAULTS,
@@ -29,9 +31,11 @@ from tests.support.internals import _keys
 from tests.support.proxy import ChaosProxy, FaultRule
 from tests.support.redis.keys import get_ttls, leftover_keys
 from tests.support.servers.redis import (
+    NODE_TIMEOUT_S,
     admin_client,
     execute_command,
     get_info,
+    kill_or_pause,
     lock_slot,
     start_cluster,
 )
@@ -39,6 +43,8 @@ from tests.support.servers.redis import (
 TOMBSTONE_TTL_S = 60.0
 FENCE_TTL_S = 86_400.0
 PROXY_FAULT_TIMEOUT_S = 1.0
+NEVER_DOWN_S = 600.0
+MANUAL_FAILOVER_TIMEOUT_S = 5.0
 
 
 class RedisDeployment(Deployment):
@@ -51,6 +57,10 @@ class RedisDeployment(Deployment):
 
     async def find_problem(self) -> str:
         return ""  # A Redis server is ready as soon as it has started.
+
+    async def probe(self) -> bool:
+        # A server has one thread for commands, which also waits for the disk.
+        return await probe_each(self.servers, b"PING\r\n", b"\r\n")
 
     async def find_leftovers(self) -> list[str]:
         """Return the keys of holders and waiters, and keys with a missing or excessive TTL."""
@@ -92,12 +102,49 @@ class PersistentServer(SingleServer):
 
 
 class Cluster(RedisDeployment):
+    """Three primaries with one replica each. A minority is one primary.
+
+    The nodes fail over only when a fault allows it, so a busy machine causes no failover.
+    """
+
+    @property
+    def voters(self) -> list[LockServer]:
+        return self._primaries
+
     async def start_servers(self) -> ClientConfig:
-        # With the short default timeout, a busy machine would make the cluster stop serving.
-        cluster = start_cluster("--cluster-node-timeout", "60000")
+        # By default, a replica that has been disconnected for ten node timeouts is not promoted.
+        cluster = start_cluster("--cluster-replica-validity-factor", "0", replicas=True)
         self.cluster = await self.enter_async_context(cluster)
         self.servers = self.cluster.nodes
+        await self._set_node_timeout(NEVER_DOWN_S)
         return ClientConfig("cluster", [node.port for node in self.servers])
+
+    async def get_leader(self) -> LockServer:
+        return self._primaries[0]
+
+    async def get_primaries(self) -> list[LockServer]:
+        return self._primaries
+
+    async def find_problem(self) -> str:
+        if problem := await self.cluster.find_problem():
+            return problem
+        roles = [(await get_info(node, "replication"))["role"] for node in self.servers]
+        self._primaries = [node for n, node in enumerate(self.servers) if roles[n] == "master"]
+        return ""
+
+    @contextlib.asynccontextmanager
+    async def allow_failover(self) -> AsyncIterator[None]:
+        """Shorten the node timeout, which also sets the pace of gossip, until all nodes agree."""
+        await self._set_node_timeout(NODE_TIMEOUT_S)
+        yield
+        await self.wait_healthy()
+        await self._set_node_timeout(NEVER_DOWN_S)
+
+    async def _set_node_timeout(self, seconds: float) -> None:
+        for node in self.servers:
+            await execute_command(
+                node, "CONFIG", "SET", "cluster-node-timeout", int(seconds * 1000)
+            )
 
 
 class Redlock(RedisDeployment):
@@ -195,14 +242,62 @@ async def inject_proxy_fault(
 async def move_slot(env: ChaosEnvironment[Cluster]) -> FaultScope:
     """Migrate a lock's slot to another primary, pausing between the steps."""
     cluster, slot = env.deployment.cluster, lock_slot(env.rng.choice(env.deployment.locks))
-    [source] = [node for node in cluster.nodes if not await cluster.has_moved(slot, node)]
-    target = env.rng.choice([node for node in cluster.nodes if node is not source])
+    source = await cluster.get_primary(slot)
+    target = env.rng.choice([node for node in env.deployment.voters if node is not source])
     await cluster.begin_move(slot, source, target)
     await asyncio.sleep(env.rng.uniform(0, SHORT_FAULT_S))
     await cluster.move_keys(slot, source, target)
     await asyncio.sleep(env.rng.uniform(0, SHORT_FAULT_S))
     await cluster.end_move(slot, source, target)
     return ALL
+
+
+async def fail_over(env: ChaosEnvironment[Cluster]) -> FaultScope:
+    """Promote a replica with `CLUSTER FAILOVER`, which first lets it catch up."""
+    _, replica = await _choose_shard(env)
+
+    async def request_failover() -> str:
+        if problem := await _find_promotion_problem(replica):
+            # A request expires if the machine is busy. A new one would restart a failover.
+            with contextlib.suppress(ResponseError):  # The replica has just been promoted.
+                await execute_command(replica, "CLUSTER", "FAILOVER")
+            find_problem = partial(_find_promotion_problem, replica)
+            problem = await poll_problem(find_problem, MANUAL_FAILOVER_TIMEOUT_S)
+        return problem
+
+    await wait_until_solved(request_failover)
+    return ALL
+
+
+async def fail_primary(env: ChaosEnvironment[Cluster], *, is_replicated: bool) -> FaultScope:
+    """Kill or freeze a primary until the other nodes have replaced it."""
+    primary, replica = await _choose_shard(env)
+    signal_name = env.rng.choice(["SIGSTOP", "SIGKILL"])
+    if not is_replicated:
+        # A cluster refuses `REPLICAOF`. With a wrong password, the replica cannot reconnect.
+        await execute_command(replica, "CONFIG", "SET", "masterauth", "wrong")
+        await execute_command(replica, "CLIENT", "KILL", "TYPE", "master")
+        await asyncio.sleep(env.choose_any_s())
+    async with env.deployment.allow_failover():
+        kill_or_pause(primary, signal_name)
+        await wait_until_solved(partial(_find_promotion_problem, replica))
+        await execute_command(replica, "CONFIG", "SET", "masterauth", "")
+        if signal_name == "SIGKILL":
+            await env.deployment.restart(primary)
+        else:
+            primary.resume()
+    return ALL
+
+
+async def _choose_shard(env: ChaosEnvironment[Cluster]) -> tuple[LockServer, LockServer]:
+    """Return the primary and the replica of a random lock."""
+    cluster, slot = env.deployment.cluster, lock_slot(env.rng.choice(env.deployment.locks))
+    return await cluster.get_primary(slot), await cluster.get_replica(slot)
+
+
+async def _find_promotion_problem(replica: LockServer) -> str:
+    role = (await get_info(replica, "replication"))["role"]
+    return "" if role == "master" else f"{replica} has not been promoted"
 
 
 PROXY_RULES: dict[str, Callable[[ChaosProxy, float], FaultRule]] = {
@@ -249,12 +344,17 @@ PLANS = (
     ),
     ChaosPlan(
         "cluster",
-        "Cluster, three primaries",
+        "Cluster, three primaries with replicas",
         Cluster,
         (
             *CLIENT_FAULTS,
             *(FREEZE_ALL, freeze("a minority"), disconnect("a minority")),
             FaultType("move a slot", move_slot),
+            FaultType("fail over", fail_over),
+            FaultType("fail a primary", partial(fail_primary, is_replicated=True), "overlaps"),
+            FaultType(
+                "fail over, unreplicated", partial(fail_primary, is_replicated=False), "overlaps"
+            ),
         ),
     ),
     ChaosPlan("redlock", "Redlock, five nodes", Redlock, (*CLIENT_FAULTS, *QUORUM_FAULTS)),

@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 from redis.exceptions import ResponseError
 
 from aiodlock.testing import LockServer
-from tests.chaos.backends.redis import RedisDeployment
+from tests.chaos.backends.redis import NEVER_DOWN_S, RedisDeployment
 from tests.chaos.config import ClientConfig
 from tests.chaos.deployment import wait_until_solved
 from tests.chaos.faults import (
@@ -35,7 +35,6 @@ from tests.support.servers.redis import (
     start_sentinels,
 )
 
-NEVER_DOWN_S = 600.0
 SWITCHOVER_S = 2.0
 """The documented time that Sentinel adds to a grace period."""
 

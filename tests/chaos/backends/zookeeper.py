@@ -7,7 +7,7 @@ import asyncio
 from aiodlock.testing import LockServer
 from tests.backends.zookeeper.harness import ZooKeeperHarness
 from tests.chaos.config import ClientConfig
-from tests.chaos.deployment import Deployment
+from tests.chaos.deployment import Deployment, probe_each
 from tests.chaos.faults import CLIENT_FAULTS, CONSENSUS_FAULTS, ChaosPlan
 from tests.chaos.workload import EXCLUSIVE_LOCKS
 from tests.support.servers.zookeeper import TICK_S, start_ensemble
@@ -37,6 +37,10 @@ class Ensemble(Deployment):
             return f"the modes are {modes}"
         self._leader = self._members[modes.index("leader")]
         return ""
+
+    async def probe(self) -> bool:
+        # These servers do not wait for the disk, and have no mode during an election.
+        return await probe_each(self.servers, b"srvr", b"Mode: ")
 
     async def find_leftovers(self) -> list[str]:
         async with ZooKeeperHarness(self._members[0], PATH) as harness:

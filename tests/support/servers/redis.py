@@ -223,7 +223,7 @@ class LocalCluster:
         """Wait until all nodes are up, agree on the slot map, and are replicating."""
         if self._moving is not None:  # A failed test left a migration unfinished.
             await self.end_move(*self._moving)
-        await wait_until_healthy(self._find_problem)
+        await wait_until_healthy(self.find_problem)
 
     async def flush(self) -> None:
         """Delete all keys on the primaries, and through replication on the replicas."""
@@ -231,7 +231,8 @@ class LocalCluster:
             if (await get_info(node, "replication"))["role"] == "master":
                 await execute_command(node, "FLUSHALL")
 
-    async def _find_problem(self) -> str:
+    async def find_problem(self) -> str:
+        """Return "" if the cluster is healthy, or else the problem."""
         maps = []
         for node in self.nodes:
             try:
