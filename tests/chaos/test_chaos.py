@@ -47,7 +47,12 @@ SHORT_RUNS = {
             ("kill all servers", "FLUSHALL", "delete keys", "evict keys"),
             until=has_overlap_after_data_loss,
         ),
-        RunRequest("cluster", SEED, ("move a slot", "fail over", "fail over, unreplicated")),
+        RunRequest(
+            "cluster",
+            SEED,
+            ("move a slot", "fail over", "fail over, unreplicated", "take over, unreplicated"),
+            until=has_overlap_after_data_loss,
+        ),
     )
 }
 

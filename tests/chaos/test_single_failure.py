@@ -40,9 +40,10 @@ async def test_lease_survives_the_crash_restart_and_freeze_of_one_server(name: s
         holder, rival = [await config.open(stack, label) for label in ("holder", "rival")]
         async with holder.lock("a", ttl=TTL_S).acquire(wait_timeout=60) as lease:
             expires_at = time.monotonic() + TTL_S
-            waiting = asyncio.create_task(rival.lock("a").acquire(wait_timeout=120))
             leader.kill()
             await wait_for_extension(lease)
+            # Any earlier, the rival could keep the lease from reaching every Redlock node.
+            waiting = asyncio.create_task(rival.lock("a").acquire(wait_timeout=120))
             await deployment.restart(leader)
             await deployment.wait_healthy()
             await wait_for_extension(lease)

@@ -269,24 +269,38 @@ async def fail_over(env: ChaosEnvironment[Cluster]) -> FaultScope:
     return ALL
 
 
-async def fail_primary(env: ChaosEnvironment[Cluster], *, is_replicated: bool) -> FaultScope:
-    """Kill or freeze a primary until the other nodes have replaced it."""
+async def fail_primary(env: ChaosEnvironment[Cluster]) -> FaultScope:
+    """Kill or freeze a primary, whose replica lags, until the other nodes have replaced it."""
     primary, replica = await _choose_shard(env)
     signal_name = env.rng.choice(["SIGSTOP", "SIGKILL"])
-    if not is_replicated:
-        # A cluster refuses `REPLICAOF`. With a wrong password, the replica cannot reconnect.
-        await execute_command(replica, "CONFIG", "SET", "masterauth", "wrong")
-        await execute_command(replica, "CLIENT", "KILL", "TYPE", "master")
-        await asyncio.sleep(env.choose_any_s())
     async with env.deployment.allow_failover():
-        kill_or_pause(primary, signal_name)
-        await wait_until_solved(partial(_find_promotion_problem, replica))
-        await execute_command(replica, "CONFIG", "SET", "masterauth", "")
+        async with _interrupt_replication(replica, env.choose_any_s()):
+            kill_or_pause(primary, signal_name)
+            await wait_until_solved(partial(_find_promotion_problem, replica))
         if signal_name == "SIGKILL":
             await env.deployment.restart(primary)
         else:
             primary.resume()
     return ALL
+
+
+async def take_over(env: ChaosEnvironment[Cluster]) -> FaultScope:
+    """Promote a lagging replica at once. Unlike an election, this takes less than a TTL."""
+    _, replica = await _choose_shard(env)
+    async with _interrupt_replication(replica, env.choose_any_s()):
+        await execute_command(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
+    return ALL
+
+
+@contextlib.asynccontextmanager
+async def _interrupt_replication(replica: LockServer, lag_s: float) -> AsyncIterator[None]:
+    """Enter the block when `replica` has missed the writes of `lag_s` seconds."""
+    # A cluster refuses `REPLICAOF`. With a wrong password, the replica cannot reconnect.
+    await execute_command(replica, "CONFIG", "SET", "masterauth", "wrong")
+    await execute_command(replica, "CLIENT", "KILL", "TYPE", "master")
+    await asyncio.sleep(lag_s)
+    yield
+    await execute_command(replica, "CONFIG", "SET", "masterauth", "")
 
 
 async def _choose_shard(env: ChaosEnvironment[Cluster]) -> tuple[LockServer, LockServer]:
@@ -351,10 +365,8 @@ PLANS = (
             *(FREEZE_ALL, freeze("a minority"), disconnect("a minority")),
             FaultType("move a slot", move_slot),
             FaultType("fail over", fail_over),
-            FaultType("fail a primary", partial(fail_primary, is_replicated=True), "overlaps"),
-            FaultType(
-                "fail over, unreplicated", partial(fail_primary, is_replicated=False), "overlaps"
-            ),
+            FaultType("fail over, unreplicated", fail_primary, "overlaps"),
+            FaultType("take over, unreplicated", take_over, "overlaps"),
         ),
     ),
     ChaosPlan("redlock", "Redlock, five nodes", Redlock, (*CLIENT_FAULTS, *QUORUM_FAULTS)),
