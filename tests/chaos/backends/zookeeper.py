@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import struct
 
 from aiodlock.testing import LockServer
 from tests.backends.zookeeper.harness import ZooKeeperHarness
@@ -14,6 +15,8 @@ from tests.support.servers.zookeeper import TICK_S, start_ensemble
 
 PATH = "/chaos"
 SESSION_TIMEOUT_TTLS = 1.5
+OPEN_AND_CLOSE_SESSION = struct.pack(">iiqiqi17xi4si", 45, 0, 0, 3000, 0, 16, 8, b"done", -11)
+"""Two requests that a majority must commit. The second reply repeats the request's ID, "done"."""
 
 
 class Ensemble(Deployment):
@@ -39,8 +42,7 @@ class Ensemble(Deployment):
         return ""
 
     async def probe(self) -> bool:
-        # These servers do not wait for the disk, and have no mode during an election.
-        return await probe_each(self.servers, b"srvr", b"Mode: ")
+        return await probe_each(self.servers, OPEN_AND_CLOSE_SESSION, b"done")
 
     async def find_leftovers(self) -> list[str]:
         async with ZooKeeperHarness(self._members[0], PATH) as harness:
