@@ -82,6 +82,13 @@ class Deployment(AsyncExitStack, ABC):
         The requests do not go through aiodlock or a proxy.
         """
 
+    async def is_responding(self) -> bool:
+        try:
+            async with asyncio.timeout(PROBE_TIMEOUT_S):
+                return await self.probe()
+        except OSError:  # This includes the timeout.
+            return False
+
     @asynccontextmanager
     async def record_stalls(self, record: Callable[[tuple[int, int]], None]) -> AsyncIterator[None]:
         """Record the periods in which probes wait or fail."""
@@ -89,11 +96,7 @@ class Deployment(AsyncExitStack, ABC):
         async def monitor() -> None:
             while True:
                 since_ns = now_ns()
-                try:
-                    async with asyncio.timeout(PROBE_TIMEOUT_S):
-                        has_worked = await self.probe()
-                except OSError:  # This includes the timeout.
-                    has_worked = False
+                has_worked = await self.is_responding()
                 if not has_worked:
                     await asyncio.sleep(POLL_INTERVAL_S)
                 if now_ns() - since_ns > to_ns(LAG_THRESHOLD_S):

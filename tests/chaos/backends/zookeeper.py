@@ -8,13 +8,14 @@ import struct
 from aiodlock.testing import LockServer
 from tests.backends.zookeeper.harness import ZooKeeperHarness
 from tests.chaos.config import ClientConfig
-from tests.chaos.deployment import Deployment, probe_each
+from tests.chaos.deployment import Deployment, poll_problem, probe_each, wait_until_solved
 from tests.chaos.faults import CLIENT_FAULTS, CONSENSUS_FAULTS, ChaosPlan
 from tests.chaos.workload import EXCLUSIVE_LOCKS
 from tests.support.servers.zookeeper import TICK_S, start_ensemble
 
 PATH = "/chaos"
 SESSION_TIMEOUT_TTLS = 1.5
+STUCK_AFTER_S = 10.0
 OPEN_AND_CLOSE_SESSION = struct.pack(">iiqiqi17xi4si", 45, 0, 0, 3000, 0, 16, 8, b"done", -11)
 """Two requests that a majority must commit. The second reply repeats the request's ID, "done"."""
 
@@ -33,6 +34,26 @@ class Ensemble(Deployment):
     async def get_leader(self) -> LockServer:
         await self.wait_healthy()
         return self._leader
+
+    async def wait_healthy(self) -> None:
+        """Also restart a leader that commits nothing, not even for the probe.
+
+        If both followers of ZooKeeper 3.8.0 rejoin a leader that has not stepped down, a proposal
+        from their absence can stay uncommitted, and block all later ones. Every server still
+        reports its usual mode.
+        """
+
+        async def find_commit_problem() -> str:
+            return "" if await self.is_responding() else "the ensemble commits nothing"
+
+        await super().wait_healthy()
+        if problem := await poll_problem(find_commit_problem, STUCK_AFTER_S):
+            print(f"zookeeper: restarting the leader, because {problem}", flush=True)
+            await super().wait_healthy()
+            self._leader.kill()
+            await self.restart(self._leader)
+            await wait_until_solved(find_commit_problem)
+            await super().wait_healthy()
 
     async def find_problem(self) -> str:
         modes = await asyncio.to_thread(lambda: [member.mode for member in self._members])
