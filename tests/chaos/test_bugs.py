@@ -49,8 +49,8 @@ BUGS = {
     "a holder is cancelled 0.15 s late": DeliberateBug(
         SourceMutation(
             "aiodlock/_core/controller.py",
-            "scope.cancel(self.name)",
-            "self.loop.call_later(0.15, scope.cancel, self.name)",
+            "scope.cancel(None if",
+            "self.loop.call_later(0.15, scope.cancel, None if",
         ),
         "persistent",
         "cut off from all servers",
@@ -99,8 +99,8 @@ BUGS = {
     "a former holder is cancelled only once": DeliberateBug(
         SourceMutation(
             "aiodlock/_core/scope.py",
-            "        self.cancel()\n        if number % _BURST_LENGTH:",
-            "        if number % _BURST_LENGTH:",
+            "        self.cancel()\n        if number <",
+            "        if number <",
         ),
         "persistent",
         "pause a stubborn holder",
