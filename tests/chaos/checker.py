@@ -227,7 +227,8 @@ def check_causes(history: RunHistory) -> Iterator[str]:
     """Report each lost lease that neither a fault nor a stall during its last TTL explains.
 
     Anything earlier is no cause, because the lease was granted or extended afterward. An extension
-    has a third of the TTL before it times out, so stalls must add up to at least that.
+    has a third of the TTL before it times out, so stalls must add up to at least that. Those
+    shorter than a tenth of it do not count, because one extension meets only a few of them.
     """
     for hold in history.holds:
         if not hold.was_lost or _is_revoked(hold):
@@ -243,7 +244,7 @@ def check_causes(history: RunHistory) -> Iterator[str]:
         logs = [history.logs[hold.worker], history.server_log]
         if is_proxied(hold.worker, hold.task):
             logs.append(history.runner_log)
-        if (stalled_s := measure_stalled_s(logs, *span_ns)) < ttl_s / 3:
+        if (stalled_s := measure_stalled_s(logs, *span_ns, shortest_s=ttl_s / 30)) < ttl_s / 3:
             yield f"lost without a cause: {_describe(history, hold)}; stalls: {stalled_s:.3f} s"
 
 

@@ -94,15 +94,16 @@ class Deployment(AsyncExitStack, ABC):
         """Record the periods in which probes wait or fail."""
 
         async def monitor() -> None:
+            since_ns = now_ns()
             while True:
-                since_ns = now_ns()
-                has_worked = await self.is_responding()
-                if not has_worked:
+                if await self.is_responding():
+                    if now_ns() - since_ns > to_ns(LAG_THRESHOLD_S):
+                        record((since_ns, now_ns()))
                     await asyncio.sleep(POLL_INTERVAL_S)
-                if now_ns() - since_ns > to_ns(LAG_THRESHOLD_S):
-                    record((since_ns, now_ns()))
-                if has_worked:
+                    since_ns = now_ns()
+                else:
                     await asyncio.sleep(POLL_INTERVAL_S)
+                    record((since_ns, since_ns := now_ns()))
 
         task = asyncio.create_task(monitor())
         try:

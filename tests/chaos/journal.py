@@ -227,15 +227,20 @@ class WorkerLog:
         return requested_ns
 
 
-def measure_stalled_s(logs: list[WorkerLog], since_ns: int, until_ns: int) -> float:
-    """Return for how much of a period at least one of the logs lagged."""
-    stalled_ns = 0
+def measure_stalled_s(
+    logs: list[WorkerLog], since_ns: int, until_ns: int, shortest_s: float = 0.0
+) -> float:
+    """Return for how much of a period any log lagged, in stretches of at least `shortest_s`."""
+    stalls: list[list[int]] = []
     for begin_ns, end_ns in sorted(
         lag for log in logs for lag in log.find_lags(since_ns, until_ns)
     ):
-        stalled_ns += max(0, end_ns - max(begin_ns, since_ns))
-        since_ns = max(since_ns, end_ns)
-    return stalled_ns / NS_PER_S
+        if stalls and begin_ns <= stalls[-1][1]:
+            stalls[-1][1] = max(stalls[-1][1], end_ns)
+        else:
+            stalls.append([begin_ns, end_ns])
+    lengths_s = ((end_ns - begin_ns) / NS_PER_S for begin_ns, end_ns in stalls)
+    return sum(length_s for length_s in lengths_s if length_s >= shortest_s)
 
 
 def measure_running_s(logs: list[WorkerLog], since_ns: int, until_ns: int) -> float:

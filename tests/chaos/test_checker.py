@@ -301,6 +301,12 @@ def test_only_stalls_that_could_delay_the_last_extension_excuse_a_loss(
     assert check_history(run).failed_checks == (set() if is_excused else {"check_causes"})
 
 
+def test_many_short_stalls_do_not_excuse_a_loss() -> None:
+    run = make_run(EXPIRED)
+    run.server_log.lags = [(to_ns(2 + n / 25), to_ns(2.03 + n / 25)) for n in range(25)]
+    assert check_history(run).failed_checks == {"check_causes"}
+
+
 async def test_frozen_server_is_recorded_as_stalled() -> None:
     log, pause_s = WorkerLog(-1), 1.5
     async with SingleServer() as deployment:
