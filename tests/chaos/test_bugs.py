@@ -198,6 +198,23 @@ async def test_deployment_reports_a_held_lock_as_left_behind(name: str) -> None:
             assert await deployment.find_leftovers() != []
 
 
+@pytest.mark.mutation
+@pytest.mark.timeout(300)
+async def test_zookeeper_leader_that_commits_nothing_is_restarted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with PLANS["zookeeper"].deployment() as deployment:
+        await deployment.start()
+        stuck, probe = (await deployment.get_leader()).process, deployment.probe
+
+        async def probe_stuck_leader() -> bool:
+            return stuck.poll() is not None and await probe()
+
+        monkeypatch.setattr(deployment, "probe", probe_stuck_leader)
+        await deployment.wait_healthy()
+        assert stuck.poll() is not None
+
+
 def test_every_check_has_a_deliberate_bug() -> None:
     assert {bug.check for bug in BUGS.values()} == set(checker.CHECKS)
 
