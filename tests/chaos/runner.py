@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from aiodlock.testing import lock_server
-from tests.chaos.checker import CheckResult, check_history
+from tests.chaos.checker import CheckResult, check_causes, check_history
 from tests.chaos.config import WorkerConfig
 from tests.chaos.deployment import Deployment, poll_problem
 from tests.chaos.faults import ChaosEnvironment, FaultType, inject_fault
@@ -97,8 +97,9 @@ class PlanResult:
             f"{request.faults} faults": self.faults >= request.faults,
             f"{request.holds} holds": check.holds >= request.holds,
             f"{request.lost_leases} lost leases": check.lost_leases >= request.lost_leases,
-            # A bug can make such a hold impossible, and is then reported as a violation.
-            f"a hold of {QUIET_TTLS} TTLs without a fault": check.long_holds or check.violations,
+            # A bug that loses every lease makes such a hold impossible.
+            f"a hold of {QUIET_TTLS} TTLs without a fault": check.long_holds
+            or check_causes.__name__ in check.failed_checks,
             str(request.until): request.until(check),
         }
         return [f"goal not reached: {goal}" for goal, is_reached in goals.items() if not is_reached]

@@ -326,6 +326,13 @@ def test_hold_is_long_only_after_three_ttls_without_a_fault(stop: float, count: 
     assert check_history(make_run(make_hold(0, 0.2, stop), faults=OUTAGE)).long_holds == count
 
 
+def test_unfinished_run_without_a_long_hold_has_not_reached_its_goals() -> None:
+    run = make_run()
+    run.logs[0].stages.clear()
+    result = PlanResult(RunRequest("etcd", 0), "", 0, [], check_history(run))
+    assert result.missed_goals == ["goal not reached: a hold of 3 TTLs without a fault"]
+
+
 async def test_pause_while_lag_is_being_recorded_counts_as_lag() -> None:
     log, pause_s = WorkerLog(0), 0.5
 
