@@ -248,6 +248,17 @@ async def test_lock_has_one_znode_after_the_create_reply_is_lost(
         assert await other.release()
 
 
+async def test_session_without_znodes_is_replaced_on_reconnect(harness: ZooKeeperHarness) -> None:
+    """Otherwise, copies of a process snapshot would share it."""
+    locks, network = await harness.new_proxied_client()
+    sessions = set()
+    for _ in range(2):
+        async with locks.lock("a"):
+            sessions.add(await harness.get_session_id((await harness.leftovers())[0]))
+        network.proxy.kill_connections()
+    assert len(sessions) == 2
+
+
 async def test_znode_found_after_a_lost_reply_survives_the_next_reconnect(
     harness: ZooKeeperHarness,
 ) -> None:
@@ -457,6 +468,20 @@ async def test_znodes_are_inaccessible_to_other_users(
                 await call()
             assert "secret" not in str(error.value)
         assert await lease.extend() > 20
+
+
+async def test_idle_client_reconnects_to_a_server_that_enforces_a_login() -> None:
+    """Such a server also refuses to close a session before the login."""
+    with ZooKeeperServer("enforce.auth.enabled=true", "enforce.auth.schemes=digest") as server:
+        async with (
+            ChaosProxy(server.port, is_resp=False) as proxy,
+            LockClient.from_url(
+                f"zookeeper://u:p@127.0.0.1:{proxy.port}", request_timeout=30
+            ) as locks,
+        ):
+            token = await acquire_and_release(locks)
+            proxy.kill_connections()
+            assert await acquire_and_release(locks) > token
 
 
 async def test_tls_verifies_certificate_and_host_name(
