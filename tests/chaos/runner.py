@@ -16,7 +16,7 @@ from tests.chaos.config import WorkerConfig
 from tests.chaos.deployment import Deployment, poll_problem
 from tests.chaos.faults import ChaosEnvironment, FaultType, inject_fault
 from tests.chaos.history import RunHistory
-from tests.chaos.journal import now_ns, record_lag, to_ns
+from tests.chaos.journal import WorkerLog, now_ns, record_lag, to_ns
 from tests.chaos.plans import PLANS
 from tests.chaos.worker_pool import WorkerPool
 from tests.chaos.workload import QUIET_TTLS, select_tasks
@@ -123,15 +123,18 @@ async def run_plan(request: RunRequest, folder: Path) -> PlanResult:
         )
         deployment.callback(deployment.save_logs, folder)
         version = await deployment.get_version()
-        async with WorkerPool(config) as pool:
+        runner_log, server_log = WorkerLog(-1), WorkerLog(-1)
+        # Measure stalls from the start, because the first worker holds locks while others start.
+        async with (
+            record_lag(runner_log.lags.append),
+            deployment.record_stalls(server_log.lags.append),
+            WorkerPool(config) as pool,
+        ):
             env = ChaosEnvironment(deployment, pool, random.Random(request.seed))
             run = _Run(request, env, version, folder)
-            async with (
-                record_lag(run.history.runner_log.lags.append),
-                deployment.record_stalls(run.history.server_log.lags.append),
-            ):
-                await run.inject_faults()
-                await run.finish()
+            run.history.runner_log, run.history.server_log = runner_log, server_log
+            await run.inject_faults()
+            await run.finish()
             return await run.evaluate()
 
 
