@@ -21,7 +21,8 @@ from tests.support.internals import NS_PER_S
 
 STOP_LIMITS_S = {"sleep": 0.0, "stubborn": 5.25, "client": 6.5}
 """How long each kind of body may run after a loss. aiodlock cancels a block again after 5 s, and
-twice more 0.25 s later. A stubborn body swallows three cancellations, and so stops at the last."""
+twice more 0.25 s later. A stubborn body swallows three cancellations, and so stops at the last.
+Which cancellation redis-py lets through depends on chance, so it gets the first seven bursts."""
 STOP_SLACK_S = 0.25
 """Allowance for one step of a body, and for stalls that are too short to be recorded."""
 PROGRESS_SLACK_S = 1.5
@@ -136,7 +137,7 @@ def _is_overlap_permitted(first: HoldInterval, second: HoldInterval, history: Ru
     since_ns, until_ns = sorted(_estimate_grant_ns(hold, history) for hold in (first, second))
     last_extension_ns = min(first.leave_ns, second.leave_ns) - to_ns(history.max_ttl_s)
     return any(
-        fault.permits == "overlaps"
+        fault.get_permits(first) == "overlaps"
         and fault.intersects(since_ns - CLOCK_SLACK_NS, until_ns + CLOCK_SLACK_NS)
         and fault.end_ns >= last_extension_ns
         for fault in history.injected
@@ -153,10 +154,12 @@ def _estimate_grant_ns(hold: HoldInterval, history: RunHistory) -> int:
     return min(hold.enter_ns, max(hold.requested_ns, token_ns))
 
 
-def _is_permitted(history: RunHistory, since_ns: int, until_ns: int, *permits: Permits) -> bool:
-    """Return whether a fault during the given period permits one of `permits`."""
+def _is_permitted(
+    history: RunHistory, hold: HoldInterval, since_ns: int, until_ns: int, *permits: Permits
+) -> bool:
+    """Return whether a fault during the given period permits one of `permits` for the lock."""
     return any(
-        fault.permits in permits and fault.intersects(since_ns, until_ns)
+        fault.get_permits(hold) in permits and fault.intersects(since_ns, until_ns)
         for fault in history.injected
     )
 
@@ -175,7 +178,7 @@ def check_fencing_tokens(history: RunHistory) -> Iterator[str]:
             was_overtaken = (
                 hold.fencing_token < earlier.fencing_token
                 and hold.requested_ns < earlier.enter_ns
-                and _is_permitted(history, hold.requested_ns, hold.enter_ns, "overlaps")
+                and _is_permitted(history, hold, hold.requested_ns, hold.enter_ns, "overlaps")
             )
             if hold.fencing_token <= earlier.fencing_token and not was_overtaken:
                 yield f"fencing token did not increase: {_describe(history, earlier, hold)}"
@@ -212,7 +215,9 @@ def check_revocations(history: RunHistory) -> Iterator[str]:
         causes: list[Permits] = ["overlaps"]
         if hold.style.mode != "exclusive":
             causes.append("lost shared leases")
-        if _is_revoked(hold) and not _is_permitted(history, hold.requested_ns, known_ns, *causes):
+        if _is_revoked(hold) and not _is_permitted(
+            history, hold, hold.requested_ns, known_ns, *causes
+        ):
             yield f"lease revoked before its deadline: {_describe(history, hold)}"
 
 
@@ -237,7 +242,9 @@ def check_causes(history: RunHistory) -> Iterator[str]:
         lost_ns = min(hold.deadline_ns, hold.noticed_ns, max(hold.stopped_ns, hold.exit_ns))
         span_ns = lost_ns - to_ns(ttl_s), lost_ns
         if any(
-            fault.intersects(*span_ns) and fault.scope.includes(hold.worker, hold.task)
+            fault.can_delay_extensions
+            and fault.intersects(*span_ns)
+            and fault.scope.includes(hold.worker, hold.task)
             for fault in history.injected
         ):
             continue

@@ -127,6 +127,12 @@ class Deployment(AsyncExitStack, ABC):
             for server in self.servers
         }
         await self.wait_healthy()
+
+        async def find_probe_problem() -> str:
+            # A probe that always failed would look like a stall, and excuse every lost lease.
+            return "" if await self.is_responding() else "the probe fails"
+
+        await wait_until_solved(find_probe_problem)
         routes = [(server.port, proxy.port) for server, proxy in self.proxies.items()]
         return [direct, dataclasses.replace(direct, routes=routes)]
 

@@ -81,12 +81,14 @@ class FaultType:
     Attributes:
         needs: What the fault must affect for a run to count. "loss" means that a holder must lose
             its lease, and "grant" that locks must be granted during most of its injections.
+        can_delay_extensions: Whether the fault explains a lease that expired.
     """
 
     name: str
     inject: Callable[[ChaosEnvironment[Any]], Awaitable[FaultScope]]
     permits: Permits = "nothing"
     needs: Literal["client", "holder", "loss", "grant"] = "holder"
+    can_delay_extensions: bool = True
 
 
 @dataclass(frozen=True)
@@ -107,7 +109,8 @@ async def inject_fault(fault_type: FaultType, env: ChaosEnvironment[Any]) -> Inj
     scope = await fault_type.inject(env)
     await env.deployment.wait_healthy()
     begin_ns = max(begin_ns, scope.since_ns)
-    return InjectedFault(fault_type.name, fault_type.permits, begin_ns, now_ns(), scope)
+    name, permits, can_delay = fault_type.name, fault_type.permits, fault_type.can_delay_extensions
+    return InjectedFault(name, permits, begin_ns, now_ns(), scope, can_delay)
 
 
 # Worker faults
@@ -223,7 +226,7 @@ CLIENT_FAULTS = (
     FaultType("kill a worker", kill_worker),
     FaultType("pause a worker", pause_worker),
     FaultType("pause a stubborn holder", pause_stubborn_holder, needs="loss"),
-    FaultType("cancel tasks", cancel_tasks),
+    FaultType("cancel tasks", cancel_tasks, can_delay_extensions=False),
     FaultType("reset connections", reset_connections, needs="client"),
     FaultType("cut off from all servers", partial(cut_off, "all servers"), needs="loss"),
 )

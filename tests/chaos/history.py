@@ -21,12 +21,14 @@ class FaultScope:
         proxied: Only the clients behind the proxies were affected.
         missed: The fault had no effect.
         since_ns: When the fault began, if it first had to wait for a target.
+        intact_locks: The locks whose servers lost no data, whatever the fault permits.
     """
 
     worker: int | None = None
     proxied: bool = False
     missed: bool = False
     since_ns: int = 0
+    intact_locks: tuple[str, ...] = ()
 
     def includes(self, worker: int, task: int) -> bool:
         if self.missed or (self.proxied and not is_proxied(worker, task)):
@@ -46,6 +48,10 @@ class InjectedFault:
     begin_ns: int
     end_ns: int
     scope: FaultScope = ALL
+    can_delay_extensions: bool = True
+
+    def get_permits(self, hold: HoldInterval) -> Permits:
+        return "nothing" if hold.style.lock in self.scope.intact_locks else self.permits
 
     def intersects(self, since_ns: int, until_ns: int) -> bool:
         return self.end_ns >= since_ns and self.begin_ns <= until_ns

@@ -51,7 +51,6 @@ SHORT_RUNS = {
             "cluster",
             SEED,
             ("move a slot", "fail over", "fail over, unreplicated", "take over, unreplicated"),
-            until=has_overlap_after_data_loss,
         ),
     )
 }

@@ -126,6 +126,16 @@ HISTORIES: dict[str, tuple[Sequence[HoldInterval], Sequence[InjectedFault], str]
     "overlap of different locks": ((OVERLAP[0], make_hold(1, 0.3, 0.35, WRITE)), (), ""),
     "overlap across a harmless fault": (OVERLAP, [make_fault("nothing", 0.25)], TOO_MANY),
     "overlap across a failover with a grace period": (OVERLAP, GRACE_FAILOVER, TOO_MANY),
+    "overlap across data loss on another shard": (
+        OVERLAP,
+        [make_fault("overlaps", 0.25, 0.26, FaultScope(intact_locks=("plain",)))],
+        TOO_MANY,
+    ),
+    "expiry after a fault that cannot delay an extension": (
+        (EXPIRED,),
+        [InjectedFault("a fault", "nothing", to_ns(2.5), to_ns(2.6), can_delay_extensions=False)],
+        NO_CAUSE,
+    ),
     "overlap across data loss": (OVERLAP, DATA_LOSS, ""),
     "overlap that lasts a TTL beyond data loss": (
         (make_hold(0, 0.2, 1.3), make_hold(1, 0.3, 1.3)),

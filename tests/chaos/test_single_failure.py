@@ -39,7 +39,6 @@ async def test_lease_survives_the_crash_restart_and_freeze_of_one_server(name: s
         config = dataclasses.replace(config, ports=ports, options={})
         holder, rival = [await config.open(stack, label) for label in ("holder", "rival")]
         async with holder.lock("a", ttl=TTL_S).acquire(wait_timeout=60) as lease:
-            expires_at = time.monotonic() + TTL_S
             leader.kill()
             await wait_for_extension(lease)
             # Any earlier, the rival could keep the lease from reaching every Redlock node.
@@ -47,7 +46,9 @@ async def test_lease_survives_the_crash_restart_and_freeze_of_one_server(name: s
             await deployment.restart(leader)
             await deployment.wait_healthy()
             await wait_for_extension(lease)
+            # The server never resumes, which would trigger a known bug in old etcd versions.
             (await deployment.get_leader()).pause()
+            expires_at = time.monotonic() + TTL_S
             await wait_for_extension(lease)
             await asyncio.sleep(expires_at - time.monotonic())
             assert not waiting.done()

@@ -273,6 +273,7 @@ async def fail_primary(env: ChaosEnvironment[Cluster]) -> FaultScope:
     """Kill or freeze a primary, whose replica lags, until the other nodes have replaced it."""
     primary, replica = await _choose_shard(env)
     signal_name = env.rng.choice(["SIGSTOP", "SIGKILL"])
+    before = await _get_primaries_by_lock(env)
     async with env.deployment.allow_failover():
         async with _interrupt_replication(replica, env.choose_any_s()):
             kill_or_pause(primary, signal_name)
@@ -281,15 +282,23 @@ async def fail_primary(env: ChaosEnvironment[Cluster]) -> FaultScope:
             await env.deployment.restart(primary)
         else:
             primary.resume()
-    return ALL
+    # On a busy machine, the short node timeout can make another shard fail over too.
+    after = await _get_primaries_by_lock(env)
+    return FaultScope(intact_locks=tuple(lock for lock in before if before[lock] is after[lock]))
 
 
 async def take_over(env: ChaosEnvironment[Cluster]) -> FaultScope:
     """Promote a lagging replica at once. Unlike an election, this takes less than a TTL."""
-    _, replica = await _choose_shard(env)
+    primary, replica = await _choose_shard(env)
+    before = await _get_primaries_by_lock(env)
     async with _interrupt_replication(replica, env.choose_any_s()):
         await execute_command(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
-    return ALL
+    return FaultScope(intact_locks=tuple(lock for lock in before if before[lock] is not primary))
+
+
+async def _get_primaries_by_lock(env: ChaosEnvironment[Cluster]) -> dict[str, LockServer]:
+    cluster = env.deployment.cluster
+    return {lock: await cluster.get_primary(lock_slot(lock)) for lock in env.deployment.locks}
 
 
 @contextlib.asynccontextmanager
@@ -327,12 +336,19 @@ SAFE_FAULTS = (
     *CLIENT_FAULTS,
     FREEZE_ALL,
     FaultType("freeze briefly", freeze_briefly),
-    FaultType("SCRIPT FLUSH", partial(send_command, "SCRIPT FLUSH")),
+    FaultType("SCRIPT FLUSH", partial(send_command, "SCRIPT FLUSH"), can_delay_extensions=False),
     FaultType("CLIENT KILL", kill_connections),
     FaultType("reset some connections", reset_one_type, needs="client"),
-    FaultType("half-open subscribers", half_open_subscribers, needs="client"),
+    FaultType(
+        "half-open subscribers", half_open_subscribers, needs="client", can_delay_extensions=False
+    ),
     *(
-        FaultType(name, partial(inject_proxy_fault, start_fault), needs="client")
+        FaultType(
+            name,
+            partial(inject_proxy_fault, start_fault),
+            needs="client",
+            can_delay_extensions=name not in ("lose messages", "delay messages"),
+        )
         for name, start_fault in PROXY_RULES.items()
     ),
 )
