@@ -323,6 +323,20 @@ async def test_hand_over_without_a_reply_frees_the_lock(
     await wait_until(lambda: is_clean(redis, ignore_tombstones=True), 0.2)
 
 
+async def test_failed_release_after_a_cancelled_hand_over_is_logged(
+    make_client: MakeClient, proxy: ChaosProxy, caplog: pytest.LogCaptureFixture
+) -> None:
+    lease = await make_client(proxy.url).lock("n").acquire()
+    proxy.black_hole()
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0.1):
+            await lease.hand_over(within=TICKET_TTL_S)
+    await asyncio.sleep(3)
+    (warning,) = traffic.logged_warnings(caplog)
+    assert warning.startswith("Failed to release lock 'n'")
+    proxy.heal()
+
+
 async def test_hand_over_and_adopt_cancelled_anywhere(
     make_client: MakeClient, redis: Redis
 ) -> None:
