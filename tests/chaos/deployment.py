@@ -92,6 +92,8 @@ class Deployment(AsyncExitStack, ABC):
     @asynccontextmanager
     async def record_stalls(self, record: Callable[[tuple[int, int]], None]) -> AsyncIterator[None]:
         """Record the periods in which probes wait or fail."""
+        # A stall goes unnoticed until the next probe, so keep the gaps far below a third of a TTL.
+        interval_s = min(POLL_INTERVAL_S, min(self.ttls_s) / 20)
 
         async def monitor() -> None:
             since_ns = now_ns()
@@ -99,7 +101,7 @@ class Deployment(AsyncExitStack, ABC):
                 if await self.is_responding():
                     if now_ns() - since_ns > to_ns(LAG_THRESHOLD_S):
                         record((since_ns, now_ns()))
-                    await asyncio.sleep(POLL_INTERVAL_S)
+                    await asyncio.sleep(interval_s)
                     since_ns = now_ns()
                 else:
                     await asyncio.sleep(POLL_INTERVAL_S)
