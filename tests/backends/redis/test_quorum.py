@@ -216,20 +216,15 @@ async def test_default_delays_grow_slowly_except_in_an_outage(
 
 
 @pytest.mark.virtual
-async def test_waiter_is_not_starved_on_a_lock_that_is_idle_half_the_time(
-    nodes: QuorumNodes, locks: LockClient
-) -> None:
-    """Requests arrive at random, 25 times a second, and each holds the lock for 20 ms."""
-
-    async def request() -> None:
-        async with locks.lock("n", wait_timeout=1):
-            await asyncio.sleep(0.02)
-
-    arrivals = random.Random(1)
-    async with asyncio.TaskGroup() as requests:
-        for _ in range(250):
-            requests.create_task(request())
-            await asyncio.sleep(arrivals.expovariate(25))
+async def test_waiter_does_not_sleep_through_a_short_idle_period(locks: LockClient) -> None:
+    """Whatever the jitter, a delay is at most 25 ms plus a fifth of the time already waited."""
+    for busy_s in (0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.5, 2.0):
+        async with locks.lock("n"):
+            waiting = asyncio.create_task(locks.lock("n").acquire(wait_timeout=60))
+            await asyncio.sleep(busy_s)
+        released_at = time.monotonic()
+        async with await waiting:
+            assert time.monotonic() - released_at <= 0.025 + busy_s / 5
 
 
 @pytest.mark.virtual
