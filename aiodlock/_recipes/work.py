@@ -76,12 +76,13 @@ async def run_work(
         cancelled = cancel_error
     has_timed_out = cancelled is None and not work_task.done()
     if was_cancelled := not work_task.done():
-        is_orderly_stop = cancelled is not None and lease.is_held
         RepeatedCancellation(work_task, lease.name, lambda: controller.protected_until).cancel()
         cancelled = await wait_for_exit(work_task) or cancelled
-        if is_orderly_stop and controller.lost_reason not in (None, LostReason.CLOSED):
-            # The caller's cancellation takes precedence, so its block will not report this loss.
-            log_lease_lost(controller.make_lost_error())
+    was_lost = controller.lost_reason not in (None, LostReason.CLOSED)
+    if was_lost and (caller := asyncio.current_task()) and caller.cancelling() > 1:
+        # The loss accounts for one cancellation. Any other takes precedence, so the caller's block
+        # will not report the loss.
+        log_lease_lost(controller.make_lost_error())
     error = _get_task_error(work_task)
     if has_timed_out:
         timeout_error = TimeoutError(f"Timed out after max_hold={max_hold:g} s")
@@ -98,7 +99,6 @@ async def run_work(
         return RunOutcome("succeeded" if error is None else "failed", started_at, cancelled)
     # If the lease was lost, back off as if the run had failed. `work` may have caused the loss by
     # blocking the event loop. In that case, an immediate retry would lose the lease again.
-    was_lost = controller.lost_reason not in (None, LostReason.CLOSED)
     return RunOutcome("failed" if was_lost else "interrupted", started_at, cancelled)
 
 

@@ -193,6 +193,21 @@ async def test_loss_shortens_the_time_that_a_worker_has_to_stop(
     assert caplog.text.count("Job 'g:n' was interrupted: Lost the lease") == 1
 
 
+@pytest.mark.parametrize("stopped_at", [1, 2 * GRACE_S], ids=["during cleanup", "after cleanup"])
+@pytest.mark.parametrize("hold", WORKERS)
+async def test_loss_before_a_shutdown_is_logged_once(
+    locks: LockClient, caplog: pytest.LogCaptureFixture, hold: Any, stopped_at: float
+) -> None:
+    body = StubbornBody(count=1)
+    task = asyncio.create_task(hold(locks, body.run))
+    await body.has_started.wait()
+    await lose_lease(locks, "g:n")
+    await asyncio.sleep(stopped_at)
+    task.cancel()
+    await asyncio.wait([task])
+    assert caplog.text.count("Job 'g:n' was interrupted: Lost the lease") == 1
+
+
 class SlowCleanup:
     """A worker whose cleanup cannot be interrupted, like a thread or a subprocess."""
 
