@@ -24,7 +24,8 @@ from typing import Final, TypeAlias
 
 from aiodlock import LockClient
 
-from ..report.markdown import format_number, format_table, replace_sections
+from ..harness.environment import get_commit
+from ..report.markdown import format_commit, format_number, format_table, replace_sections
 from ..scenarios import ROUNDS
 
 LockFactory: TypeAlias = Callable[[str], AbstractAsyncContextManager[object]]
@@ -57,6 +58,7 @@ def compare_clients(factories: Mapping[str, ClientFactory], *, server: str) -> N
     parser.add_argument("--rounds", type=int, default=ROUNDS, help="default: %(default)s")
     parser.add_argument("--page", type=Path, help="update the table in this Markdown file")
     options = parser.parse_args()
+    commit = format_commit(get_commit())
     times_ms = asyncio.run(_measure_all(factories, options.rounds))
     rows = [
         (workload, *(_format_median_and_range(by_client[client]) for client in factories))
@@ -64,7 +66,8 @@ def compare_clients(factories: Mapping[str, ClientFactory], *, server: str) -> N
     ]
     report = (
         f"{format_table(('Operation', *factories), rows)}\n\n"
-        f"Each figure is the median of {options.rounds} rounds, with the range in parentheses. "
+        f"Each figure is the median of {options.rounds} rounds at commit {commit}, "
+        "with the range in parentheses. "
         f"The clients and {server} shared one {os.cpu_count()}-core machine."
     )
     sys.stdout.write(f"{report}\n")
