@@ -393,7 +393,9 @@ async def acquire_cancelled_at_any_step_leaves_no_state(harness: BackendHarness)
     for label, before in {"free": None, "handed off": start_hand_off}.items():
         label = f"a lock, {label}, on {harness.label}"
         done = await cancel_at_every_step(use, assert_no_leftovers, before=before, label=label)
-        assert done.runs >= done.steps * len(CancelMode)
+        # On the real clock, only some runs have the steps of an extra poll. Every run suspends in
+        # the acquisition, the body and the release.
+        assert done.runs >= (done.steps if is_virtual() else 3) * len(CancelMode)
 
 
 @timed_case
