@@ -115,11 +115,15 @@ async def fail_over(env: ChaosEnvironment[Sentinels]) -> FaultScope:
     old_primary = await group.get_master()
 
     async def request_failover() -> str:
+        state = await execute_command(group.sentinels[0], "SENTINEL", "MASTER", SERVICE)
+        if int(state["port"]) != old_primary.port:
+            return ""
+        # Another request could arrive just after this failover ends, and would reverse it.
+        if "failover_in_progress" in state["flags"]:
+            return "the failover is in progress"
         try:
-            if await group.get_master() is not old_primary:
-                return ""
             await group.fail_over()
-        except ResponseError as error:  # It is in progress, or the replica is not ready for it.
+        except ResponseError as error:  # The replica is not ready for it.
             return str(error)
         return "the failover has only just started"
 
