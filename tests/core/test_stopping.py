@@ -366,11 +366,11 @@ async def test_closing_client_releases_the_lock_of_a_block_that_swallows_cancell
 async def test_bursts_of_cancellations_grow_from_one_to_ten(
     locks: LockClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    body = StubbornBody(count=75)
+    body = StubbornBody(count=77)
     with pytest.raises(LeaseLostError):
         async with locks.lock("n", ttl=1, auto_extend=False):
             await body.run()
-    bursts = enumerate([*range(1, 11), 10, 10])
+    bursts = enumerate([1, 2, *range(2, 11), 10, 10])
     times = [GRACE_S + index / 4 for index, length in bursts for _ in range(length)]
     assert body.delays == [0, *map(approx_s, times)]
     assert list_warnings(caplog) == ["n"]

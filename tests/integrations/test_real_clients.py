@@ -114,7 +114,7 @@ async def collect_abandoned_sockets(check_leaks: None) -> AsyncIterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def ten_early_bursts(monkeypatch: pytest.MonkeyPatch) -> None:
+def limit_to_early_bursts(monkeypatch: pytest.MonkeyPatch) -> None:
     """A holder that survives the first burst of the full length never stops."""
     monkeypatch.setattr(_scope, "CLEANUP_GRACE_S", 0.5)
     monkeypatch.setattr(_scope, "STOP_GRACE_S", 0.5)
@@ -122,7 +122,7 @@ def ten_early_bursts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         _scope.RepeatedCancellation,
         "_repeat",
-        lambda self, length, number: length > 10 or repeat(self, length, number),
+        lambda self, index, number: index > 10 or repeat(self, index, number),
     )
 
 
