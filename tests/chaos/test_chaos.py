@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from multiprocessing.pool import AsyncResult
 
+import asyncpg
 import pytest
 
+from tests.chaos.backends.postgres import SynchronousPair
 from tests.chaos.checker import CheckResult
+from tests.chaos.deployment import wait_until_solved
 from tests.chaos.parallel import start_runs
 from tests.chaos.plans import PLANS
 from tests.chaos.report import format_report
@@ -81,3 +85,30 @@ def test_guarantees_hold_under_chaos_plan(
 
 def test_every_plan_has_a_short_run() -> None:
     assert SHORT_RUNS.keys() == PLANS.keys()
+
+
+async def test_postgres_probe_waits_for_a_slow_statement_but_not_for_a_blocked_one() -> None:
+    """A slow server explains a lost lease. A client that keeps a row locked must not excuse one."""
+    async with SynchronousPair() as pair:
+        await pair.start()
+        first, second = [await asyncpg.connect(pair.primary.url, ssl=False) for _ in range(2)]
+        pair.callback(first.terminate)
+        pair.callback(second.terminate)
+
+        async def find_problem(event: str) -> str:
+            query = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = $1"
+            return "" if await first.fetchval(query, event) else f"no session is in {event}"
+
+        await first.execute("SELECT pg_advisory_lock(1)")
+        statement = asyncio.create_task(second.execute("SELECT pg_advisory_lock(1), pg_sleep(600)"))
+        await wait_until_solved(lambda: find_problem("advisory"))
+        assert await pair.probe()
+
+        await first.execute("SELECT pg_advisory_unlock(1)")
+        await wait_until_solved(lambda: find_problem("PgSleep"))
+        assert not await pair.is_responding()
+
+        await first.execute("SELECT pg_cancel_backend($1)", second.get_server_pid())
+        with pytest.raises(asyncpg.QueryCanceledError):
+            await statement
+        assert await pair.probe()

@@ -23,13 +23,20 @@ from tests.chaos.faults import (
     kill,
 )
 from tests.chaos.history import ALL, FaultScope
+from tests.chaos.journal import LAG_THRESHOLD_S
 from tests.support.servers.postgres import ReplicatedPostgres
 from tests.support.servers.redis import kill_or_pause
 
 IS_REPLICATING_SQL = """
 SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'sync'"""
-WRITE_SQL = "SELECT pg_logical_emit_message(true, 'probe', '')"
+WRITE_SQL = "SELECT now() FROM pg_logical_emit_message(true, 'probe', '')"
 """A transaction that waits for the disk and for the standby, but needs no table."""
+COUNT_RUNNING_SQL = """
+SELECT count(*) FROM pg_stat_activity
+WHERE backend_type = 'client backend' AND state = 'active' AND query_start < $1
+  AND wait_event_type IS DISTINCT FROM 'Client' AND pg_blocking_pids(pid) = '{}'"""
+"""Counts the earlier statements that wait only for the server. Waits for a client or for a lock
+are left out, because a bug in aiodlock could cause them."""
 
 
 class SynchronousPair(Deployment):
@@ -61,7 +68,12 @@ class SynchronousPair(Deployment):
             with contextlib.suppress(asyncpg.PostgresError, asyncpg.InterfaceError):
                 if self._probe_connection is None:
                     self._probe_connection = await asyncpg.connect(self.primary.url, ssl=False)
-                has_worked = bool(await self._probe_connection.execute(WRITE_SQL))
+                began_at = await self._probe_connection.fetchval(WRITE_SQL)
+                # Each session has its own process. On a busy machine, this one can be fast while
+                # another is slow, and holds the row that an extension needs.
+                while await self._probe_connection.fetchval(COUNT_RUNNING_SQL, began_at):  # noqa: ASYNC110
+                    await asyncio.sleep(LAG_THRESHOLD_S)
+                has_worked = True
         finally:
             if not has_worked:
                 self._close_probe_connection()
