@@ -189,9 +189,9 @@ async def test_renewal_call_is_also_the_check_for_a_loss(redis: Redis, plain: Lo
     with pytest.raises(LeaseLostError):
         await manual.extend()
     await redis.delete("automatic")
-    await automatic.wait_lost()
+    automatic.check()  # This does not ask the server.
     with pytest.raises(LeaseLostError):
-        automatic.check()
+        await automatic.extend()
 
 
 async def test_extend_does_not_add_to_the_ttl(redis: Redis, plain: LockClient) -> None:

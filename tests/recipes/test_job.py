@@ -84,6 +84,22 @@ async def service() -> AsyncIterator[JobService]:
 # Scheduling.
 
 
+@pytest.mark.parametrize("every", [None, 3600], ids=["standby", "between runs"])
+async def test_waiting_job_sends_about_70_requests_per_minute(
+    make_client: MakeClient, proxy: ChaosProxy, service: JobService, every: float | None
+) -> None:
+    """The figure is in docs/operations/scaling.md."""
+    if every is None:
+        service.body = lambda _: asyncio.sleep(3600)
+    service.start(make_client(), every=every)
+    await service.wait_for_runs(1)
+    service.start(make_client(proxy.url), every=every)
+    await asyncio.sleep(10)
+    before = proxy.requests.total()
+    await asyncio.sleep(120)
+    assert (proxy.requests.total() - before) / 2 == pytest.approx(70, abs=7)
+
+
 async def test_runs_start_on_time_across_instances(
     make_client: MakeClient, service: JobService
 ) -> None:
