@@ -66,7 +66,9 @@ def runs(request: pytest.FixtureRequest) -> Iterator[dict[str, AsyncResult[PlanR
     names = [
         item.callspec.params["name"]
         for item in request.session.items
-        if item.path == request.path and hasattr(item, "callspec")
+        if item.path == request.path
+        and isinstance(item, pytest.Function)
+        and "runs" in item.fixturenames
     ]
     with start_runs([SHORT_RUNS[name] for name in names], JOBS) as started:
         yield dict(zip(names, started, strict=True))
