@@ -64,7 +64,7 @@ SHORT_RUNS = {
 def runs(request: pytest.FixtureRequest) -> Iterator[dict[str, AsyncResult[PlanResult]]]:
     """Start the selected runs. They mostly wait, so several run at the same time."""
     names = [
-        item.callspec.params["name"]
+        str(item.callspec.params["name"])
         for item in request.session.items
         if item.path == request.path
         and isinstance(item, pytest.Function)
