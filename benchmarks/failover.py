@@ -333,12 +333,13 @@ def main() -> int:
     parser.add_argument("--page", type=Path, help="update the table in this Markdown file")
     options = parser.parse_args()
     commit = format_commit(get_commit())
+    load = os.getloadavg()[0]
     results = asyncio.run(run_all(rounds=options.rounds, ttl_s=options.ttl))
     table = format_table(results)
     table += (
         f"\nThese results were measured at commit {commit}. "
         f"The TTL and `failover_grace` were {options.ttl:g} s. The machine had {os.cpu_count()} "
-        f"cores and a load average of {os.getloadavg()[1]:.1f}."
+        f"cores and a load average of {load:.1f} at the start."
     )
     print(table)  # noqa: T201
     if options.page:
