@@ -21,6 +21,7 @@ class Scenario:
         quorum_size: Number of independent Redlock servers, or 0 if Redlock is not used.
         backend: The type of server: "redis", "postgres", "etcd" or "zookeeper".
         time_limit_s: The time after which a workload with a fixed amount of work gives up.
+        hold_s: How long a task holds a contended lock. With 0, it only yields control once.
     """
 
     name: str
@@ -35,6 +36,7 @@ class Scenario:
     quorum_size: int = 0
     backend: str = "redis"
     time_limit_s: float = 15.0
+    hold_s: float = 0.0
 
 
 HANDOFF_PEERS: Final = ("redis-py", "fifo", "python-redis-lock")

@@ -8,7 +8,7 @@ from typing import Any
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.cluster import ClusterNode
 
-from aiodlock import Lease, LockClient, ServerUnreachableError
+from aiodlock import Backoff, Lease, LockClient, ServerUnreachableError
 from aiodlock._backends.redis import keys
 
 from .base import LockHandle, WorkerConfig
@@ -44,6 +44,29 @@ class AiodlockAdapter:
         await self._locks.aclose()
         if self._cluster is not None:
             await self._cluster.aclose()
+
+
+class BackoffAdapter(AiodlockAdapter):
+    """Polls with `retry=Backoff()`."""
+
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
+        lock = self._locks.lock(name, ttl=ttl_s, retry=Backoff())
+        return LockHandle(lock.acquire, Lease.release)
+
+
+class RestrictedUserAdapter(AiodlockAdapter):
+    """Uses the default options, as a Redis user who has every permission but one."""
+
+    def __init__(self, *, acl_rule: str) -> None:
+        self._acl_rule = acl_rule
+
+    async def open(self, config: WorkerConfig) -> None:
+        user = f"worker{config.worker}"
+        rules = ("on", ">secret", "~*", "&*", "+@all", self._acl_rule)
+        async with Redis.from_url(config.url) as redis:
+            await redis.execute_command("ACL", "SETUSER", user, *rules)  # type: ignore[no-untyped-call]
+        self._cluster = None
+        self._locks = LockClient.from_url(f"redis://{user}:secret@127.0.0.1:{config.port}")
 
 
 class FailoverGraceAdapter(AiodlockAdapter):

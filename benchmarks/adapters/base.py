@@ -31,6 +31,7 @@ class WorkerConfig:
     ttl_s: float = 10.0
     worker: int = 0
     time_limit_s: float = 15.0
+    hold_s: float = 0.0
     backend_url: str = ""
 
     @property

@@ -68,6 +68,19 @@ _REDIS_PY: Final = AdapterSpec(
 
 CLIENTS: Final[dict[str, AdapterSpec]] = {
     "aiodlock": AdapterSpec("aiodlock", "aiodlock", "AiodlockAdapter"),
+    "backoff": AdapterSpec("aiodlock, with `retry=Backoff()`", "aiodlock", "BackoffAdapter"),
+    "no-channels": AdapterSpec(
+        "aiodlock, without channel permissions",
+        "aiodlock",
+        "RestrictedUserAdapter",
+        {"acl_rule": "resetchannels"},
+    ),
+    "no-publish": AdapterSpec(
+        "aiodlock, without permission to publish",
+        "aiodlock",
+        "RestrictedUserAdapter",
+        {"acl_rule": "-publish"},
+    ),
     "failover-grace": AdapterSpec(
         "aiodlock, with `failover_grace`", "aiodlock", "FailoverGraceAdapter"
     ),

@@ -58,6 +58,7 @@ async def measure_scenario(
             warm_up_s=warm_up_s,
             ttl_s=scenario.ttl_s,
             time_limit_s=scenario.time_limit_s,
+            hold_s=scenario.hold_s,
             backend_url="" if is_redis else servers[0].url,
         )
         configs = [replace(config, worker=index) for index in range(scenario.processes)]

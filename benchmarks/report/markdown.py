@@ -164,7 +164,7 @@ def _format_title(results: BenchmarkResults, scenario: str) -> str:
 def update_page(page: Path, results: BenchmarkResults) -> None:
     """Replace each generated section of the benchmarks page."""
     tables = {
-        name: _render_page_table(results, clients, columns)
+        name: render_page_table(results, clients, columns)
         for name, (clients, columns) in PAGE_TABLES.items()
     }
     replace_sections(page, {**tables, "environment": render_environment(results)})
@@ -179,7 +179,7 @@ def replace_sections(page: Path, sections: Mapping[str, str]) -> None:
     page.write_text(text, "utf-8")
 
 
-def _render_page_table(
+def render_page_table(
     results: BenchmarkResults, clients: Sequence[str], columns: Sequence[tuple[str, str, str]]
 ) -> str:
     """Render the medians of the clients that were measured, followed by notes on failed runs."""

@@ -51,20 +51,17 @@ class TaskPool:
         await asyncio.to_thread(_join_threads, threads, deadline)
         return sum(thread.is_alive() for thread in threads)
 
-    async def yield_control(self) -> None:
-        """Let other tasks or threads run."""
+    async def sleep(self, seconds: float) -> None:
+        """Let other tasks or threads run, even if `seconds` is 0."""
         if self._use_threads:
-            time.sleep(0)  # noqa: ASYNC251 - runs in a thread, not on the event loop
+            time.sleep(seconds)  # noqa: ASYNC251 - runs in a thread, not on the event loop
         else:
-            await asyncio.sleep(0)
+            await asyncio.sleep(seconds)
 
     async def record_error(self, error: Exception) -> None:
         """Count the exception, then sleep briefly to avoid a busy loop."""
         self.errors[type(error).__name__] += 1
-        if self._use_threads:
-            time.sleep(ERROR_DELAY_S)  # noqa: ASYNC251
-        else:
-            await asyncio.sleep(ERROR_DELAY_S)
+        await self.sleep(ERROR_DELAY_S)
 
 
 def _join_threads(threads: Sequence[threading.Thread], deadline: float) -> None:

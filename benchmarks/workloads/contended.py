@@ -79,7 +79,7 @@ class _ContendedRun:
                 acquired_ns = now_ns()
                 self.requested_ns[index] = None
                 # Yield while holding the lock, or overlaps within one process would go undetected.
-                await self.pool.yield_control()
+                await self.pool.sleep(self.config.hold_s)
                 released_ns = now_ns()
                 self.intervals.append(HoldInterval(task_id, requested_ns, acquired_ns, released_ns))
                 await release(lease)
