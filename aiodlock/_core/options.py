@@ -32,6 +32,11 @@ class Backoff:
     The delay before retry `k` (counting from 0) is `min(maximum, initial * factor**k)` seconds.
     Each delay is then multiplied by a random number between `1 - jitter` and 1.
 
+    A waiter in a lock's queue also adapts to the queue. Whenever it moves up, it shortens its delay
+    to at most `initial` times its place, and then backs off slowly. Before jitter, no delay is
+    longer than `maximum`. The default `initial` suits polling, so pass a longer one for the retries
+    of a job.
+
     Args:
         initial: The first delay, in seconds or as a `timedelta`. Must be greater than 0.
         factor: The multiplier between consecutive delays, at least 1.
@@ -52,7 +57,7 @@ class Backoff:
 
     def __init__(
         self,
-        initial: float | timedelta = 0.05,
+        initial: float | timedelta = 0.005,
         factor: float = 2.0,
         maximum: float | timedelta = 1.0,
         jitter: float = 0.5,
@@ -80,9 +85,6 @@ class Backoff:
             )
         if not 0 <= self.jitter <= 1:
             raise ValueError(f"Backoff.jitter must be between 0 and 1; got {self.jitter!r}")
-
-
-DEFAULT_BACKOFF: Final = Backoff()
 
 
 def compute_delay(backoff: Backoff, k: int) -> float:

@@ -59,7 +59,7 @@ BUGS = {
     "a waiter stops polling after a failed request": DeliberateBug(
         SourceMutation(
             "aiodlock/_core/acquire.py",
-            "return min(max_delay, compute_delay(DEFAULT_BACKOFF, failures - 1))",
+            "return min(max_delay, compute_delay(_ERROR_BACKOFF, failures - 1))",
             "return 3600",
         ),
         "persistent",

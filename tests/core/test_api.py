@@ -127,7 +127,7 @@ CLIENT_OPTIONS = (
         (Lease.release, "async (self)"),
         (Lease.hand_over, "async (self, *, within)"),
         (Lease.wait_lost, "async (self)"),
-        (Backoff, "(initial=0.05, factor=2.0, maximum=1.0, jitter=0.5)"),
+        (Backoff, "(initial=0.005, factor=2.0, maximum=1.0, jitter=0.5)"),
     ],
     ids=lambda value: getattr(value, "__qualname__", ""),
 )
@@ -174,7 +174,7 @@ def test_lost_reason_values_and_backoff_defaults_are_stable() -> None:
     assert json.loads(json.dumps(list(LostReason))) == [
         reason.name.lower() for reason in LostReason
     ]
-    assert Backoff() == Backoff(initial=0.05, factor=2, maximum=1.0, jitter=0.5)
+    assert Backoff() == Backoff(initial=0.005, factor=2, maximum=1.0, jitter=0.5)
     with pytest.raises(dataclasses.FrozenInstanceError):
         Backoff().initial = 1.0  # type: ignore[misc]
 

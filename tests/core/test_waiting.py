@@ -395,7 +395,7 @@ def test_backoff_delay_follows_the_formula(
 def test_backoff_delay_is_capped_after_many_attempts() -> None:
     """`factor**k` would overflow during a long wait."""
     assert _options.compute_delay(Backoff(factor=10, maximum=3, jitter=0), 10_000) == 3
-    assert _options.compute_delay(Backoff(jitter=0), 0) == 0.05
+    assert _options.compute_delay(Backoff(jitter=0), 0) == 0.005
 
 
 async def test_polling_waiter_follows_its_backoff_schedule(

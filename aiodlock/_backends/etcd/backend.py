@@ -93,6 +93,7 @@ class _LocalWaiters:
 
 
 class EtcdBackend(SupportsQueue[EtcdContender]):
+    notifies_every_waiter = True
     max_extend_batch = 1
     # `requests` is low because each request in flight needs its own connection.
     # `waiters_per_lock` is low because each waiter sends a request every two seconds to keep its

@@ -58,6 +58,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
     # the same connection as replies. If that connection is lost, the client wakes every waiter that
     # was expecting a notification.
     is_subscribed = True
+    notifies_every_waiter = True
     max_extend_batch = 100
     # Joining a long queue is expensive, because the new waiter reads the names of all znodes in it.
     # Limit the number of waiters that one client adds to each queue.

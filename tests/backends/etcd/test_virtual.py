@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from aiodlock import Lease, LockClient, LockTimeoutError, ServerUnreachableError
+from aiodlock import Backoff, Lease, LockClient, LockTimeoutError, ServerUnreachableError
 from tests.backends.etcd.harness import b64, diagnose_finding_ids
 from tests.support.dns import fake_dns, route_by_address
 from tests.support.timing import approx_s
@@ -190,6 +190,25 @@ async def test_waiters_keep_their_keys_alive_on_a_slow_server(fake: FakeEtcd) ->
         done, _ = await asyncio.wait(tasks, timeout=1.5, return_when=asyncio.FIRST_COMPLETED)
         assert len(done) == 1
     await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def test_waiter_with_a_backoff_relies_on_the_watch(
+    fake: FakeEtcd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The watch notifies every waiter, so frequent polls would only add load."""
+    # The fake cluster has no watches.
+    monkeypatch.setattr("aiodlock._backends.etcd.backend.EtcdBackend.is_subscribed", True)
+    async with create_client() as locks, locks.lock("a"):
+        waiting = asyncio.ensure_future(
+            locks.lock("a", retry=Backoff()).try_acquire(wait_timeout=2)
+        )
+        await asyncio.sleep(0.05)
+        requests = fake.members[0].count("/v3/")
+        await asyncio.sleep(0.8)
+        assert fake.members[0].count("/v3/") == requests
+        await asyncio.sleep(0.2)
+        assert fake.members[0].count("/v3/") > requests
+        assert await waiting is None
 
 
 # Cooldowns and clean-up.

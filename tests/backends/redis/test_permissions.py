@@ -13,8 +13,9 @@ from redis.asyncio import Redis
 
 from aiodlock import Backoff, Lease, Lock, LockClient, PermissionDeniedError
 from aiodlock.testing import LockServer
+from tests.support.holders import get_subscriber
 from tests.support.internals import _redis_package, get_controller
-from tests.support.polling import wait_until
+from tests.support.polling import HANG_TIMEOUT_S, wait_until
 from tests.support.redis import traffic
 from tests.support.redis.keys import counter_key, leftover_keys
 from tests.support.servers import redis as redis_servers
@@ -158,6 +159,25 @@ async def test_user_without_pubsub_permission_polls_and_warns_once(
     assert len(traffic.logged_warnings(caplog)) == 1, traffic.logged_warnings(caplog)
     word = "channel" if missing.startswith("&") else rf"{missing[1:]}"
     assert re.search(denial_pattern(word), traffic.logged_warnings(caplog)[0])
+
+
+@pytest.mark.parametrize("missing", PUBSUB_PERMISSIONS)
+async def test_waiter_without_pubsub_permission_does_not_wait_for_a_notification(
+    server: LockServer, monkeypatch: pytest.MonkeyPatch, missing: str
+) -> None:
+    """A waiter that expected a notification would stop polling once it had subscribed."""
+    monkeypatch.setattr("aiodlock._core.clock.compute_poll_interval", lambda _: 600)
+    rules = least_permissions_without(missing)
+    async with open_acl_client(server, *rules) as holder, open_acl_client(server, *rules) as waiter:
+        if missing == "+publish":  # Subscribe in advance, because subscribing triggers a poll.
+            async with waiter.lock("b"):
+                waiting = await start_waiter(waiter.lock("b"))
+                await wait_until(lambda: get_subscriber(waiter).is_subscribed)
+            await (await waiting).release()
+        async with holder.lock("a", ttl=600):
+            waiting = await start_waiter(waiter.lock("a"))
+        lease = await asyncio.wait_for(waiting, HANG_TIMEOUT_S)
+        assert await lease.release() is True
 
 
 async def test_permissions_must_match_the_prefix(server: LockServer, redis: Redis) -> None:

@@ -347,7 +347,8 @@ async def test_waiters_poll_once_the_first_subscription_is_confirmed(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The lock was freed earlier, and nothing else would wake the waiter for two seconds."""
-    monkeypatch.setattr(_acquire, "DEFAULT_BACKOFF", Backoff(initial=60, maximum=60, jitter=0))
+    monkeypatch.setattr(_acquire, "_FALLBACK_BACKOFF", Backoff(initial=60, maximum=60, jitter=0))
+    monkeypatch.setattr(_acquire, "_FALLBACK_FIRST_WAITER_POLL_S", 60)
     name, locks = ScriptDriver(redis, "n"), make_client(proxy.url)
     await warm_up(locks)
     await name.expect_granted(TOKEN_A)

@@ -41,10 +41,9 @@
 --      if there are several holders.
 --   3. The notifications that were sent to waiters.
 --   4. The number of seconds left on the blocking lease.
---   5. The caller's position in the queue: 0 if first, 1 if further back, or -1 if not queued.
+--   5. The caller's position in the queue (see aiodlock_v1_queue_position), or -1 if not queued.
 --   6. The number of waiters.
---   7. The most recently issued fencing token.
---   8. Whether the blocking lease has expired, but is still protected by Lease.guard().
+--   7. Whether the blocking lease has expired, but is still protected by Lease.guard().
 CREATE OR REPLACE FUNCTION aiodlock_v1_acquire(
   _row aiodlock_lease, _token text, _holder_slot text, _ttl_ms int8, _waiter_ttl_ms int8,
   _mode text
@@ -102,16 +101,19 @@ CREATE OR REPLACE FUNCTION aiodlock_v1_acquire_contended(
 ) RETURNS json LANGUAGE plpgsql AS $$
 DECLARE
   _first_to_expire aiodlock_lease := _row;
-  _head text;
+  _head aiodlock_waiter;
+  _queue_order int8;
   _value text;
   _notified text[];
 BEGIN
   IF _waiter_ttl_ms > 0 THEN
     UPDATE aiodlock_waiter SET expires_at = aiodlock_v1_time_after(_waiter_ttl_ms)
-    WHERE token = _token;
+    WHERE token = _token
+    RETURNING queue_order INTO _queue_order;
     IF NOT FOUND THEN
       INSERT INTO aiodlock_waiter (token, name, expires_at)
-      VALUES (_token, _row.name, aiodlock_v1_time_after(_waiter_ttl_ms));
+      VALUES (_token, _row.name, aiodlock_v1_time_after(_waiter_ttl_ms))
+      RETURNING queue_order INTO _queue_order;
       UPDATE aiodlock_lease SET waiters = waiters + 1 WHERE name = _row.name AND holder_slot = '';
     END IF;
   END IF;
@@ -138,7 +140,7 @@ BEGIN
     SELECT * INTO _first_to_expire FROM aiodlock_lease WHERE name = _row.name
     ORDER BY holder_slot = '', expires_at LIMIT 1;
   END IF;
-  _head := (aiodlock_v1_first_live_waiter(_row.name)).token;
+  _head := aiodlock_v1_first_live_waiter(_row.name);
   SELECT * INTO _row FROM aiodlock_lease WHERE name = _row.name AND holder_slot = '';
   RETURN json_build_array(
     'refused', left(_first_to_expire.value, 1024), _notified,
@@ -147,10 +149,9 @@ BEGIN
     -- transaction ends, so report 50 ms for an expired lease to make the first waiter poll often.
     CASE WHEN _first_to_expire.expires_at > clock_timestamp()
       THEN aiodlock_v1_seconds_until(_first_to_expire.expires_at) ELSE 0.05 END,
-    -- The queue position is -1 if the caller is not queued, 0 for the first waiter, and 1 for all
-    -- other waiters. Exact positions are not needed, and would be slow to compute for a long queue.
-    CASE WHEN _waiter_ttl_ms = 0 THEN -1 WHEN _head = _token THEN 0 ELSE 1 END,
-    _row.waiters, _row.last_fencing_token, _first_to_expire.expires_at <= now());
+    CASE WHEN _waiter_ttl_ms = 0 THEN -1
+      ELSE aiodlock_v1_queue_position(_head, _queue_order, _row.waiters) END,
+    _row.waiters, _first_to_expire.expires_at <= now());
 END $$;
 
 -- Return the holder of an exclusive lock as "<owner token>/<fencing token>", or NULL if the lock is

@@ -138,6 +138,29 @@ BEGIN
   END IF;
 END $$;
 
+-- Return the number of waiters ahead of the queue entry _queue_order. _head is the first waiter,
+-- and _waiters is the length of the queue.
+--
+-- Counting a long queue at every poll would be slow, so a position beyond 200 is an upper bound.
+-- It is based on the difference in queue_order, which also counts the waiters of other locks.
+CREATE OR REPLACE FUNCTION aiodlock_v1_queue_position(
+  _head aiodlock_waiter, _queue_order int8, _waiters int
+) RETURNS int8 LANGUAGE plpgsql AS $$
+DECLARE
+  _max_count CONSTANT int := 200;
+  _count int8;
+BEGIN
+  SELECT count(*) INTO _count FROM (
+    SELECT FROM aiodlock_waiter
+    WHERE name = _head.name AND queue_order >= _head.queue_order AND queue_order < _queue_order
+    LIMIT _max_count
+  ) AS ahead;
+  IF _count < _max_count THEN
+    RETURN _count;
+  END IF;
+  RETURN least(_queue_order - _head.queue_order, _waiters - 1);
+END $$;
+
 -- Wake a waiter by sending it the message _value with NOTIFY, and return that message.
 --
 -- If the waiter has been granted the lock, the message is "<owner token>/<fencing token>". If the

@@ -1,0 +1,81 @@
+"""PollSchedule, which decides when a queued waiter polls if it gets no notifications.
+
+A release reserves the lock for the first waiter, and the lock is idle until that waiter polls. With
+plain exponential backoff, the first waiter would sleep the longest, because it has waited the
+longest. Meanwhile, all the other waiters would back off too.
+
+A waiter therefore shortens its delay whenever it moves up, to at most `initial` times its place in
+the queue. From then on, it backs off slowly.
+
+References:
+    Proportional backoff for ticket locks, in "Algorithms for Scalable Synchronization on
+    Shared-Memory Multiprocessors" (Mellor-Crummey and Scott, 1991).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from .backend import Refused
+from .options import Backoff
+
+# A waiter that has moved up backs off to this fraction of the time since then. The fraction must be
+# well below 1. Otherwise, each waiter that polls late would make the next one just as late.
+_ELAPSED_FRACTION: Final = 0.25
+# Roughly the shortest time in which a lock can pass from one client to the next. A waiter sleeps at
+# least this long for each waiter ahead of it, so that a long queue does not flood the server.
+_MIN_TURN_S: Final = 0.001
+
+
+class PollSchedule:
+    """The delays between the polls of one waiter. Does no I/O.
+
+    Args:
+        backoff: The delays to use until the waiter first moves up.
+        is_shared: Whether the lock can have several holders.
+    """
+
+    def __init__(self, backoff: Backoff, *, is_shared: bool) -> None:
+        self._backoff = backoff
+        self._is_shared = is_shared
+        self._next_delay_s = backoff.initial
+        self._last_refusal: Refused | None = None
+        self._moved_up_at: float | None = None
+
+    def next_delay(self, refused: Refused, now: float, random_value: float) -> float:
+        """Record the response to a poll, and return the seconds until the next poll.
+
+        `random_value` must be a random number in [0, 1).
+        """
+        if self._has_moved_up(refused):
+            self._moved_up_at = now
+        self._last_refusal = refused
+
+        waiters_ahead = max(0, refused.queue_position)
+        delay_s = self._next_delay_s
+        if self._moved_up_at is not None:
+            limit_by_place_s = self._backoff.initial * (waiters_ahead + 1)
+            limit_by_time_s = (now - self._moved_up_at) * _ELAPSED_FRACTION
+            delay_s = min(delay_s, max(limit_by_place_s, limit_by_time_s))
+        delay_s = max(delay_s, waiters_ahead * _MIN_TURN_S)
+        delay_s = min(delay_s, self._backoff.maximum)
+
+        self._next_delay_s = delay_s * self._backoff.factor
+        return delay_s * (1 - self._backoff.jitter * random_value)
+
+    def skip_to_maximum(self) -> None:
+        """Use the longest delay until the waiter next moves up."""
+        self._next_delay_s = self._backoff.maximum
+        self._last_refusal = None
+        self._moved_up_at = None
+
+    def _has_moved_up(self, refused: Refused) -> bool:
+        """Return whether the lock has passed to a waiter ahead since the previous poll."""
+        previous = self._last_refusal
+        if previous is None:
+            return False
+        if not 0 <= refused.queue_position < previous.queue_position:
+            return False
+        # If the holder is the same, the waiters ahead have only given up. That cannot be checked
+        # for a shared lock, because the response names only one of its holders.
+        return self._is_shared or refused.value != previous.value
