@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
-from tests.support.processes.base import ROOT, check_output
+from aiodlock.testing import LockServer
+from tests.support.processes.base import ROOT, PythonProcess, check_output
 
 pytestmark = pytest.mark.deep
 
@@ -86,6 +88,78 @@ async def test_django_views_commit_under_their_lock_despite_atomic_requests(tmp_
     write_project("django.md", tmp_path, DJANGO_FILES)
     lines = await check_output("-c", DJANGO_COMMIT_SCRIPT, cwd=tmp_path)
     assert lines[-1] == "[{'paid': True}, {'refunded': True}] [True, True]"
+
+
+def replace_in_file(path: Path, old: str, new: str) -> None:
+    text = path.read_text()
+    assert old in text
+    path.write_text(text.replace(old, new))
+
+
+@pytest.fixture
+def guarded_project(tmp_path: Path) -> Path:
+    """Write the Django project, with a transaction guard instead of the fence."""
+    write_project("django.md", tmp_path, DJANGO_FILES)
+    replace_in_file(
+        tmp_path / "shop/views.py", "SqlFence().claim(connection, lease)", "lease.guard(connection)"
+    )
+    (tmp_path / "shop/migrations/0002_fence.py").unlink()
+    return tmp_path
+
+
+async def test_django_guard_works_in_memory_only_if_it_is_patched(guarded_project: Path) -> None:
+    command = ("-m", "django", "test", "shop", "--settings", "test_settings")
+    async with PythonProcess(*command, cwd=guarded_project) as unpatched:
+        assert await unpatched.wait_for_exit() == 1
+        assert "UnsupportedFeatureError" in unpatched.output
+
+    page = (ROOT / "docs/integrations/django.md").read_text()
+    (decorator,) = re.findall(r"`(@mock\.patch.+?)`", page)
+    replace_in_file(
+        guarded_project / "shop/tests.py",
+        "class ChargeTests",
+        f"from unittest import mock\n{decorator}\nclass ChargeTests",
+    )
+    lines = await check_output(*command, cwd=guarded_project)
+    assert any(line.startswith("Ran 1 test ") for line in lines)
+
+
+DJANGO_LOCK_MIGRATION = """
+from django.db import migrations
+class Migration(migrations.Migration):
+    dependencies = [("shop", "0001_initial")]
+    operations = [migrations.RunSQL({sql!r})]
+"""
+
+
+async def test_django_guard_works_in_the_test_database(
+    guarded_project: Path, postgres: LockServer
+) -> None:
+    url = urlsplit(postgres.url)
+    database = {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": "shop",
+        "HOST": url.hostname,
+        "PORT": url.port,
+        "USER": url.username,
+        "PASSWORD": url.password,
+    }
+    with (guarded_project / "settings.py").open("a") as settings:
+        settings.write(f"DATABASES['default'] = {database!r}\n")
+
+    sql = "\n".join(await check_output("-m", "aiodlock", "postgres", "sql"))
+    migration = guarded_project / "shop/migrations/0002_locks.py"
+    migration.write_text(DJANGO_LOCK_MIGRATION.format(sql=sql))
+    replace_in_file(guarded_project / "postgres_test_settings.py", "app@localhost", url.netloc)
+    tests = guarded_project / "shop/tests.py"
+    replace_in_file(tests, "TestCase", "TransactionTestCase")
+    with tests.open("a") as file:  # A second request succeeds only if the first guard has ended.
+        file.write("        self.assertEqual(charge(request, invoice.pk).status_code, 200)\n")
+
+    lines = await check_output(
+        "-m", "django", "test", "shop", "--settings", "postgres_test_settings", cwd=guarded_project
+    )
+    assert any(line.startswith("Ran 1 test ") for line in lines)
 
 
 async def test_celery_guide(tmp_path: Path) -> None:

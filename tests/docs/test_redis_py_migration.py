@@ -312,6 +312,18 @@ async def test_outage_is_a_lock_error_only_in_aiodlock(
 # The text
 
 
+@pytest.mark.parametrize(("on_lost", "expected"), [("cancel", []), ("raise", ["message"])])
+async def test_late_block_finishes_only_with_on_lost_raise(
+    on_lost: Any, expected: list[str], plain: LockClient
+) -> None:
+    handled = []
+    with pytest.raises(LeaseLostError):
+        async with plain.lock("a", ttl=10, max_hold=10, on_lost=on_lost):
+            await asyncio.sleep(11)
+            handled.append("message")
+    assert handled == expected
+
+
 @pytest.mark.realtime
 async def test_acl_for_the_old_lock_causes_a_lock_error(
     server: LockServer, make_client: MakeClient
