@@ -98,7 +98,7 @@ class ExtendBatcher:
         """
         is_shared = any(lease.acquisition.is_shared for lease in leases)
         if len(leases) > 1 and is_shared:
-            return await self._extend_individually(leases, ttl_ms, timeout)
+            return await self._extend_mixed(leases, ttl_ms, timeout)
         if is_shared:
             return [await self._extend_shared_lease(leases[0], ttl_ms, timeout)]
         deadline = clock.now() + timeout
@@ -126,6 +126,20 @@ class ExtendBatcher:
             )
             results |= zip(indexes, retried_results, strict=True)
         return [results.get(index, error or _RELEASED_ERROR) for index in range(len(leases))]
+
+    async def _extend_mixed(
+        self, leases: Sequence[LeaseRef[AcquisitionState]], ttl_ms: int, timeout: float
+    ) -> list[tuple[int, Any] | LockError | TransientError]:
+        """Extend each shared lease in its own call, and the exclusive leases in one batch."""
+        batches = [[lease] for lease in leases if lease.acquisition.is_shared]
+        if exclusive := [lease for lease in leases if not lease.acquisition.is_shared]:
+            batches.append(exclusive)
+        replies = await asyncio.gather(*(self.extend(batch, ttl_ms, timeout) for batch in batches))
+        results = {}
+        for batch, reply in zip(batches, replies, strict=True):
+            for lease, result in zip(batch, reply, strict=True):
+                results[lease.acquisition] = result
+        return [results[lease.acquisition] for lease in leases]
 
     async def _extend_individually(
         self, leases: Sequence[LeaseRef[AcquisitionState]], ttl_ms: int, timeout: float
