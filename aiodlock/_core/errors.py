@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
 from collections.abc import Mapping
 from typing import Final, Literal
@@ -255,6 +256,12 @@ def make_lease_lost_error(
     if failure is not None:
         error.__cause__ = failure.original_error if isinstance(failure, TransientError) else failure
     return error
+
+
+def try_add_note(error: BaseException, note: str) -> None:
+    """Add a note to a user's exception, unless it rejects notes, as a frozen dataclass does."""
+    with contextlib.suppress(Exception):
+        error.add_note(note)
 
 
 def describe_loss(reason: LostReason, failure: Exception | None) -> str:

@@ -12,6 +12,7 @@ import types
 from collections.abc import Callable, Collection
 from typing import Self
 
+from ..._core.errors import try_add_note
 from ..._core.scope import LeaseScope
 from ..._core.tasks import can_await_during_exit, wait_shielded
 from ..._core.validation import validate_ttl
@@ -117,7 +118,7 @@ class Partitioner:
                 raise pending_error
             return
         if failure is not None:
-            error.add_note(f"aiodlock: {failure}")
+            try_add_note(error, f"aiodlock: {failure}")
         if cancelled is not None and not isinstance(error, asyncio.CancelledError):
             scope.redeliver_cancel(cancelled)
 
