@@ -18,7 +18,7 @@ from .._core.errors import LeaseLostError, LostReason
 from .._core.lease import Lease, get_controller
 from .._core.options import Backoff, compute_delay
 from .._core.scope import RepeatedCancellation
-from .._core.tasks import wait_shielded
+from .._core.tasks import TaskWaiter, sleep_until_woken, wait_shielded
 from .._core.validation import describe_value
 
 _log = logging.getLogger("aiodlock")
@@ -70,13 +70,15 @@ async def run_work(
             lease.check()  # Raise LeaseLostError, so that the run does not count as a success.
 
     work_task = asyncio.create_task(call_work(), name=f"aiodlock job {lease.name!r}")
+    waiter = TaskWaiter(work_task)
     try:
-        await asyncio.wait((work_task,), timeout=max_hold)
+        await sleep_until_woken(waiter, math.inf if max_hold is None else max_hold)
     except asyncio.CancelledError as cancel_error:
         cancelled = cancel_error
     has_timed_out = cancelled is None and not work_task.done()
-    if was_cancelled := not work_task.done():
-        RepeatedCancellation(work_task, lease.name, lambda: controller.protected_until).cancel()
+    if not work_task.done():
+        waiter.cancel_task_once()
+        RepeatedCancellation(work_task, lease.name, lambda: controller.protected_until)
         cancelled = await wait_for_exit(work_task) or cancelled
     was_lost = controller.lost_reason not in (None, LostReason.CLOSED)
     if was_lost and (caller := asyncio.current_task()) and caller.cancelling() > 1:
@@ -87,7 +89,7 @@ async def run_work(
     if has_timed_out:
         timeout_error = TimeoutError(f"Timed out after max_hold={max_hold:g} s")
         timeout_error.__cause__, error = error, timeout_error
-    is_interrupted = was_cancelled and cancelled is not None
+    is_interrupted = waiter.has_cancelled_task and cancelled is not None
     if isinstance(error, LeaseLostError) and not controller.is_active:
         # `work` stopped because it noticed that the lease was lost. That is not a job failure.
         is_interrupted = True

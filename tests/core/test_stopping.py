@@ -17,11 +17,12 @@ from redis.asyncio import Redis
 
 from aiodlock import Lease, LeaseLostError, LockClient, LostReason, run_in_thread
 from aiodlock.fastapi import Locked, install
-from aiodlock.testing import lose_lease
+from aiodlock.testing import LockServer, lose_lease
 from tests.conftest import MakeClient
 from tests.support.holders import find_timers, warm_up
 from tests.support.internals import _scope, get_controller
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
+from tests.support.processes.base import run_script
 from tests.support.proxy import ChaosProxy
 from tests.support.timing import approx_s
 
@@ -249,6 +250,205 @@ async def test_successor_waits_for_a_slow_cleanup_at_shutdown(
     assert list_warnings(caplog) == []
     successor.cancel()
     await asyncio.wait([successor])
+
+
+class Consumer:
+    """Runs until it is cancelled, and then cleans up for 4 s."""
+
+    task: asyncio.Task[Any] | None = None
+
+    def __init__(self) -> None:
+        self.events: list[str] = []
+        self.message_arrived = asyncio.Event()
+
+    async def run(self) -> None:
+        self.task = asyncio.current_task()
+        try:
+            while True:
+                await self.message_arrived.wait()
+                self.message_arrived.clear()
+        finally:
+            await asyncio.sleep(4)
+            self.events.append("cleaned up")
+
+
+async def in_periodic_job(locks: LockClient, body: Any) -> None:
+    await locks.run_job("g:n", body, every=60, max_hold=60)
+
+
+async def in_job_in_partitioner(locks: LockClient, body: Any) -> None:
+    await in_partitioner(locks, lambda: locks.run_job("inner", body))
+
+
+async def in_item_function(locks: LockClient, body: Any) -> None:
+    async def serve(item: str) -> None: ...
+
+    async with locks.lock("g:n"), locks.partitioner("g", body, serve):
+        pass
+
+
+@pytest.mark.parametrize("state", ["idle", "busy"])
+@pytest.mark.parametrize("order", ["body first", "body last"])
+@pytest.mark.parametrize(
+    "hold", [*WORKERS, in_periodic_job, in_job_in_partitioner, in_item_function, in_election]
+)
+async def test_successor_waits_for_the_cleanup_if_all_tasks_are_cancelled(
+    make_client: MakeClient, hold: Any, order: str, state: str
+) -> None:
+    body = Consumer()
+
+    async def main() -> None:
+        async with make_client(ttl=3) as locks:
+            await hold(locks, body.run)
+
+    main_task = asyncio.create_task(main(), name="aiodlock user")
+    await wait_until(lambda: body.task is not None, 60)
+    await asyncio.sleep(2)  # Let the watchdog start.
+    tasks = [task for task in asyncio.all_tasks() if task.get_name().startswith("aiodlock")]
+    tasks.sort(key=lambda task: (task is body.task, task.get_name()), reverse=order == "body first")
+    if state == "busy":
+        body.message_arrived.set()  # The body now wakes first in either order.
+    for task in tasks:
+        task.cancel()
+    cancelled_at = time.monotonic()
+    async with make_client().lock("g:n"):
+        assert body.events == ["cleaned up"]
+        assert time.monotonic() - cancelled_at == pytest.approx(4, abs=0.05)
+    await asyncio.wait(tasks)
+    assert main_task.cancelled()
+
+
+async def test_serve_may_return_when_all_tasks_are_cancelled(
+    locks: LockClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def body() -> None:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+
+    main_task = asyncio.create_task(in_partitioner(locks, body))
+    await asyncio.sleep(1)
+    tasks = {task.get_name(): task for task in asyncio.all_tasks()}
+    tasks["aiodlock job 'g:n'"].cancel()
+    tasks["aiodlock partition worker 'g:n'"].cancel()
+    main_task.cancel()
+    await asyncio.wait([main_task])
+    assert "failed" not in caplog.text
+
+
+@pytest.mark.parametrize("ending", ["returns", "carries on"])
+async def test_job_that_cancels_its_own_caller_has_completed_only_if_it_returns(
+    locks: LockClient, ending: str
+) -> None:
+    async def body() -> None:
+        task.cancel()
+        if ending == "carries on":
+            await asyncio.Event().wait()
+
+    task = asyncio.create_task(in_periodic_job(locks, body))
+    await asyncio.sleep(1)
+    assert task.cancelled()
+    is_next_run_delayed = (await locks.lock("g:n").inspect()).held
+    assert is_next_run_delayed == (ending == "returns")
+
+
+@pytest.mark.parametrize("steps", range(6))
+@pytest.mark.parametrize("hold", WORKERS)
+async def test_stop_is_not_lost_while_a_timeout_in_the_worker_expires(
+    locks: LockClient, hold: Any, steps: int
+) -> None:
+    timeout = asyncio.timeout(None)
+    has_started = asyncio.Event()
+
+    async def body() -> None:
+        with contextlib.suppress(TimeoutError):
+            async with timeout:
+                has_started.set()
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    await asyncio.sleep(0.1)
+        await asyncio.Event().wait()
+
+    task = asyncio.create_task(hold(locks, body))
+    await has_started.wait()
+    timeout.reschedule(0)
+    for _ in range(steps):
+        await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.sleep(1)
+    assert task.cancelled()
+
+
+EXIT_ON_SIGTERM = """
+import asyncio, importlib, os, signal, sys, time
+from aiodlock import LockClient
+
+names = [str(number) for number in range(20)]  # Enough for both orders of cancellation to occur.
+started = []
+
+async def work(lease):
+    started.append(lease)
+    if len(started) == 2 * len(names):
+        asyncio.get_running_loop().call_soon(signal.raise_signal, signal.SIGTERM)
+    try:
+        await asyncio.Event().wait()
+    finally:
+        await asyncio.to_thread(time.sleep, 0.1)
+        print(lease.state)
+
+async def serve(item, lease):
+    await work(lease)
+
+async def main():
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    async with LockClient.from_url(os.environ["URL"], request_timeout=30) as locks:
+        async with locks.partitioner("g", names, serve), asyncio.TaskGroup() as jobs:
+            for name in names:
+                jobs.create_task(locks.run_job(name, work))
+
+importlib.import_module(os.environ["LOOP"]).run(main())
+"""
+
+
+@pytest.mark.parametrize("loop", ["asyncio", pytest.param("uvloop", marks=pytest.mark.deep)])
+def test_workers_keep_their_locks_for_the_cleanup_after_exit_in_a_signal_handler(
+    server: LockServer, loop: str
+) -> None:
+    pytest.importorskip(loop)
+    code, stdout, stderr = run_script(EXIT_ON_SIGTERM, URL=server.url, LOOP=loop)
+    assert (code, stdout.split()) == (0, ["held"] * 40), stderr
+
+
+@pytest.mark.parametrize("hold", WORKERS)
+async def test_worker_has_its_full_time_to_stop_if_an_enclosing_lock_is_lost(
+    locks: LockClient, hold: Any
+) -> None:
+    body = StubbornBody()
+    with pytest.raises(LeaseLostError):
+        async with locks.lock("outer", ttl=2, auto_extend=False):
+            await hold(locks, body.run)
+    assert body.delays == expect_delays(STOP_GRACE_S)
+
+
+async def in_block_in_job(locks: LockClient, body: Body) -> None:
+    async def work() -> None:
+        await in_block(locks, body)
+
+    await locks.run_job("outer", work)
+
+
+@pytest.mark.parametrize("hold", [in_block, in_block_in_job])
+async def test_closing_client_cancels_a_block_that_is_already_stopping(
+    locks: LockClient, hold: Any
+) -> None:
+    body = StubbornBody(count=2)
+    task = asyncio.create_task(hold(locks, body.run))
+    await body.has_started.wait()
+    task.cancel()
+    await asyncio.sleep(1)
+    await locks.aclose()
+    await asyncio.wait([task])
+    assert body.delays == [0, approx_s(1), approx_s(1 + GRACE_S)]
 
 
 @pytest.mark.parametrize("schedule", [{}, {"every": 1}, {"cron": "* * * * * *"}])

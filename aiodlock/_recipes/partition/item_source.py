@@ -12,13 +12,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Final, TypeAlias
 
 from ..._core.errors import LockError
 from ..._core.lock import Lock
 from ..._core.scope import RepeatedCancellation
-from ..._core.tasks import cancel_and_wait_shielded
+from ..._core.tasks import TaskWaiter, wait_shielded
 from .group import PartitionGroup
 
 _log = logging.getLogger("aiodlock")
@@ -64,12 +65,15 @@ class ItemSource:
         load_task = asyncio.create_task(
             self._fetch_items(), name=f"aiodlock partition loader {self._group.name!r}"
         )
+        waiter = TaskWaiter(load_task)
         try:
-            await asyncio.shield(load_task)
+            await waiter
         finally:
             if not load_task.done():
+                waiter.cancel_task_once()
                 RepeatedCancellation(load_task, self._group.name)
-            await cancel_and_wait_shielded(load_task)
+                if cancelled := await wait_shielded(load_task, timeout=math.inf):
+                    raise cancelled
         if load_task.result().keys() != self.locks.keys():
             self.locks = load_task.result()
             self._on_change()

@@ -42,6 +42,7 @@ class ItemWorker:
         self._name = name
         self._serve = serve
         self._backoff = FailureBackoff(retry)
+        self._task: asyncio.Task[None] | None = None
         self.attempt_finished = asyncio.Event()
 
     async def run(self) -> None:
@@ -50,6 +51,7 @@ class ItemWorker:
         Each run of `serve` gets a new lease, and so a new fencing token. If the lease were reused,
         a `fence.claim()` call in `serve` would fail, because a token can be claimed only once.
         """
+        self._task = asyncio.current_task()
         try:
             while lease := await self._try_acquire():
                 async with lease:
@@ -78,7 +80,9 @@ class ItemWorker:
 
     async def _work(self, lease: Lease) -> None:
         await self._serve(self._name, lease)
-        if not self.is_stopping and lease.state != "lost":
+        assert self._task is not None
+        # A cancelled `serve` can return before the worker's task wakes up and sets `is_stopping`.
+        if not self._task.cancelling() and lease.state != "lost":
             raise RuntimeError("serve() returned, but it must run until it is cancelled")
 
     async def _wait_for_exit(self, work_task: asyncio.Task[None]) -> asyncio.CancelledError | None:
