@@ -65,6 +65,9 @@ class ProxyFaults:
         fault = self.proxy.drop_replies(matching=self.request_patterns[call], close=True)
         return lambda: fault.hits
 
+    def delay_replies(self, seconds: float) -> None:
+        self.proxy.delay_replies(seconds)
+
     def black_hole(self) -> None:
         self.proxy.black_hole()
 
@@ -81,6 +84,9 @@ class NetworkFaults(Protocol):
         Returns:
             A function that returns the number of replies dropped so far.
         """
+
+    def delay_replies(self, seconds: float) -> None:
+        """Delay every reply until `heal` is called."""
 
     def black_hole(self) -> None: ...
 
@@ -101,7 +107,7 @@ class BackendHarness(Protocol):
     async def new_client(self, **options: Any) -> LockClient:
         """Return an open client with the given options. The harness closes it on exit."""
 
-    async def new_proxied_client(self) -> tuple[LockClient, NetworkFaults]:
+    async def new_proxied_client(self, **options: Any) -> tuple[LockClient, NetworkFaults]:
         """Return an open client and the fault injector for its connections."""
 
     async def drop_connections(self) -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from tests.backends.etcd.harness import EtcdHarness
 from tests.contract.cases import ContractCase, case_params
+from tests.contract.deadlines import assert_exclusive_until_deadline
 from tests.contract.harness import LOCK_ONLY_EXCLUSIONS
 from tests.support.servers.etcd import EtcdServer
 
@@ -24,3 +25,8 @@ def etcd() -> Iterator[EtcdServer]:
 async def test_etcd_contract(case: ContractCase[EtcdHarness], etcd: EtcdServer) -> None:
     async with EtcdHarness(etcd) as harness:
         await case(harness)
+
+
+async def test_etcd_lease_is_exclusive_until_its_deadline(etcd: EtcdServer) -> None:
+    async with EtcdHarness(etcd) as harness:
+        await assert_exclusive_until_deadline(harness)

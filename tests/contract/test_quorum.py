@@ -12,6 +12,7 @@ from tests.backends.redis.harness import (
     quorum_harness,
 )
 from tests.contract.cases import ContractCase, case_params
+from tests.contract.deadlines import assert_exclusive_until_deadline
 
 pytestmark = pytest.mark.deep
 
@@ -23,3 +24,11 @@ async def test_quorum_contract(
 ) -> None:
     async with quorum_harness(servers[:count]) as harness:
         await case(harness)
+
+
+@pytest.mark.parametrize("lock_type", ["lock", "read_lock"])
+async def test_quorum_lease_is_exclusive_until_its_deadline(
+    lock_type: str, servers: list[LockServer]
+) -> None:
+    async with quorum_harness(servers[:3]) as harness:
+        await assert_exclusive_until_deadline(harness, lock_type)

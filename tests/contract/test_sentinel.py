@@ -8,6 +8,7 @@ import pytest
 
 from tests.backends.redis.harness import REDIS_CASES, RedisHarness, sentinel_harness
 from tests.contract.cases import ContractCase, case_params
+from tests.contract.deadlines import assert_exclusive_until_deadline
 from tests.support.servers.redis import (
     SERVICE,
     SentinelDeployment,
@@ -36,3 +37,10 @@ async def test_sentinel_contract(
 ) -> None:
     async with sentinel_harness(sentinels) as harness:
         await case(harness)
+
+
+async def test_sentinel_lease_is_exclusive_until_its_deadline(
+    sentinels: SentinelDeployment,
+) -> None:
+    async with sentinel_harness(sentinels) as harness:
+        await assert_exclusive_until_deadline(harness)

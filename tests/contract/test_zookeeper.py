@@ -8,6 +8,7 @@ import pytest
 
 from tests.backends.zookeeper.harness import ZooKeeperHarness
 from tests.contract.cases import ContractCase, case_params
+from tests.contract.deadlines import assert_exclusive_until_deadline
 from tests.contract.harness import LOCK_ONLY_EXCLUSIONS, BackendHarness
 from tests.support.servers.zookeeper import ZooKeeperServer
 
@@ -47,3 +48,8 @@ async def test_zookeeper_contract(
 ) -> None:
     async with ZooKeeperHarness(zookeeper) as harness:
         await case(harness)
+
+
+async def test_zookeeper_lease_is_exclusive_until_its_deadline(zookeeper: ZooKeeperServer) -> None:
+    async with ZooKeeperHarness(zookeeper) as harness:
+        await assert_exclusive_until_deadline(harness)

@@ -123,6 +123,23 @@ async def test_loss_between_two_retries_is_reported_at_the_deadline(
         await lease.release()
 
 
+async def test_each_lease_of_a_hung_batch_is_reported_lost_at_its_own_deadline(
+    locks: LockClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = await locks.lock("a", ttl=9).acquire()
+    second = await locks.lock("b", ttl=9).acquire()
+    requests = break_extensions(monkeypatch, first, failures=0)
+    # Make both extensions due at once, although the deadlines differ.
+    due_at = asyncio.get_running_loop().time() + 3
+    monkeypatch.setattr(_clock, "compute_due_tick", lambda *_: round(due_at / _clock.TIMER_TICK_S))
+    await second.extend(10)
+    for lease in (first, second):
+        assert await lease.wait_lost() is LostReason.UNREACHABLE
+        assert 0 <= _clock.now() - get_controller(lease).deadline <= 0.001
+        await lease.release()
+    assert requests == [["a", "b"]]
+
+
 async def test_unexpected_backend_error_is_reported_and_retried(
     locks: LockClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

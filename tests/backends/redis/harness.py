@@ -85,12 +85,14 @@ class RedisHarness:
     async def new_client(self, **options: Any) -> LockClient:
         return await self.client_factory(None, **options)
 
-    async def new_proxied_client(self) -> tuple[LockClient, RedisProxyFaults]:
+    async def new_proxied_client(self, **options: Any) -> tuple[LockClient, RedisProxyFaults]:
         proxies = {
             server.port: await self.stack.enter_async_context(ChaosProxy(server.port))
             for server in self.servers
         }
-        client = await self.client_factory(lambda address: (address[0], proxies[address[1]].port))
+        client = await self.client_factory(
+            lambda address: (address[0], proxies[address[1]].port), **options
+        )
         return client, RedisProxyFaults([*proxies.values()], self.script_names)
 
     async def drop_connections(self) -> None:
@@ -179,6 +181,10 @@ class RedisProxyFaults:
         script = self.script_names.get(call, call)
         faults = [traffic.drop_script_replies(proxy, script) for proxy in self.proxies]
         return lambda: sum(fault.hits for fault in faults)
+
+    def delay_replies(self, seconds: float) -> None:
+        for proxy in self.proxies:
+            proxy.delay_replies(seconds)
 
     def black_hole(self) -> None:
         for proxy in self.proxies:
