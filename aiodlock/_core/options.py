@@ -33,9 +33,9 @@ class Backoff:
     Each delay is then multiplied by a random number between `1 - jitter` and 1.
 
     A waiter in a lock's queue also adapts to the queue. Whenever it moves up, it shortens its delay
-    to at most `initial` times its place, and then backs off slowly. Before jitter, no delay is
-    longer than `maximum`. The default `initial` suits polling, so pass a longer one for the retries
-    of a job.
+    to at most `initial`, plus twice that for each waiter ahead, and then backs off slowly. No delay
+    is longer than `maximum`. The default `initial` suits polling, so pass a longer one for the
+    retries of a job.
 
     Args:
         initial: The first delay, in seconds or as a `timedelta`. Must be greater than 0.

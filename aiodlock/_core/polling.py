@@ -4,8 +4,8 @@ A release reserves the lock for the first waiter, and the lock is idle until tha
 plain exponential backoff, the first waiter would sleep the longest, because it has waited the
 longest. Meanwhile, all the other waiters would back off too.
 
-A waiter therefore shortens its delay whenever it moves up, to at most `initial` times its place in
-the queue. From then on, it backs off slowly.
+A waiter therefore shortens its delay whenever it moves up, to `initial` if it is now first, and
+proportionally more if it is further back. From then on, it backs off slowly.
 
 References:
     Proportional backoff for ticket locks, in "Algorithms for Scalable Synchronization on
@@ -22,9 +22,9 @@ from .options import Backoff
 # A waiter that has moved up backs off to this fraction of the time since then. The fraction must be
 # well below 1. Otherwise, each waiter that polls late would make the next one just as late.
 _ELAPSED_FRACTION: Final = 0.25
-# Roughly the shortest time in which a lock can pass from one client to the next. A waiter sleeps at
-# least this long for each waiter ahead of it, so that a long queue does not flood the server.
-_MIN_TURN_S: Final = 0.001
+# A waiter with this many others ahead of it polls at most once per second, so that a long queue
+# does not flood the server. The minimum delay is quadratic, so it hardly affects a short queue.
+_LONG_QUEUE: Final = 150
 
 
 class PollSchedule:
@@ -54,14 +54,15 @@ class PollSchedule:
         waiters_ahead = max(0, refused.queue_position)
         delay_s = self._next_delay_s
         if self._moved_up_at is not None:
-            limit_by_place_s = self._backoff.initial * (waiters_ahead + 1)
+            limit_by_place_s = self._backoff.initial * (1 + 2 * waiters_ahead)
             limit_by_time_s = (now - self._moved_up_at) * _ELAPSED_FRACTION
             delay_s = min(delay_s, max(limit_by_place_s, limit_by_time_s))
-        delay_s = max(delay_s, waiters_ahead * _MIN_TURN_S)
-        delay_s = min(delay_s, self._backoff.maximum)
+        min_delay_s = min((waiters_ahead / _LONG_QUEUE) ** 2, self._backoff.maximum)
+        delay_s = max(delay_s, min_delay_s)
 
-        self._next_delay_s = delay_s * self._backoff.factor
-        return delay_s * (1 - self._backoff.jitter * random_value)
+        self._next_delay_s = min(delay_s * self._backoff.factor, self._backoff.maximum)
+        jittered_s = delay_s * (1 - self._backoff.jitter * random_value)
+        return max(jittered_s, min_delay_s)
 
     def skip_to_maximum(self) -> None:
         """Use the longest delay until the waiter next moves up."""

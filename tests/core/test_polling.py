@@ -172,12 +172,12 @@ async def test_waiter_far_back_in_the_queue_skips_the_shortest_delays(
 ) -> None:
     notified = await warm_up(make_client())
     polling = await warm_up(make_client())
-    contenders = [notified.lock("a") for _ in range(50)]
+    contenders = [notified.lock("a") for _ in range(30)]
     contenders.append(polling.lock("a", retry=Backoff(jitter=0)))
     async with queue_behind(make_client().lock("a"), contenders):
         await asyncio.sleep(0.2)
     *_, times = polls.values()
-    assert get_gaps(times)[:2] == [approx_s(0.05), approx_s(0.1)]
+    assert get_gaps(times)[:2] == [approx_s(0.04), approx_s(0.08)]
 
 
 async def test_waiters_notice_the_end_of_each_cooldown(make_client: MakeClient) -> None:

@@ -141,24 +141,32 @@ END $$;
 -- Return the number of waiters ahead of the queue entry _queue_order. _head is the first waiter,
 -- and _waiters is the length of the queue.
 --
--- Counting a long queue at every poll would be slow, so a position beyond 200 is an upper bound.
--- It is based on the difference in queue_order, which also counts the waiters of other locks.
+-- The queue_order values of a queue can have gaps, because all locks share one sequence. Counting a
+-- long queue at every poll would be slow, so beyond 20 waiters, assume that the gaps are even.
 CREATE OR REPLACE FUNCTION aiodlock_v1_queue_position(
   _head aiodlock_waiter, _queue_order int8, _waiters int
 ) RETURNS int8 LANGUAGE plpgsql AS $$
 DECLARE
-  _max_count CONSTANT int := 200;
+  _max_count CONSTANT int := 20;
   _count int8;
+  _last_counted int8;
+  _last_queued int8;
 BEGIN
-  SELECT count(*) INTO _count FROM (
-    SELECT FROM aiodlock_waiter
-    WHERE name = _head.name AND queue_order >= _head.queue_order AND queue_order < _queue_order
-    LIMIT _max_count
-  ) AS ahead;
-  IF _count < _max_count THEN
+  SELECT queue_order INTO _last_queued FROM aiodlock_waiter WHERE name = _head.name
+  ORDER BY queue_order DESC LIMIT 1;
+  IF _last_queued - _head.queue_order = _waiters - 1 THEN  -- There are no gaps.
+    RETURN _queue_order - _head.queue_order;
+  END IF;
+  SELECT count(*), max(queue_order) INTO _count, _last_counted FROM (
+    SELECT queue_order FROM aiodlock_waiter
+    WHERE name = _head.name AND queue_order > _head.queue_order AND queue_order <= _queue_order
+    ORDER BY queue_order LIMIT _max_count
+  ) AS counted;
+  IF _count < _max_count OR _last_counted = _queue_order THEN
     RETURN _count;
   END IF;
-  RETURN least(_queue_order - _head.queue_order, _waiters - 1);
+  RETURN _count
+    + (_waiters - 1 - _count) * (_queue_order - _last_counted) / (_last_queued - _last_counted);
 END $$;
 
 -- Wake a waiter by sending it the message _value with NOTIFY, and return that message.
