@@ -59,9 +59,13 @@ def _convert_route_param(connection: HTTPConnection, name: str) -> object:
     # Newer FastAPI versions keep the prefix and dependencies of `include_router()` apart from the
     # route, in this object.
     included = connection.scope.get("fastapi", {}).get("effective_route_context")
-    dependant = (included if included and included.original_route is route else route).dependant
+    if included and included.original_route is route:
+        dependant = included.dependant
+    else:
+        dependant = route.dependant
     value = connection.path_params[name]
-    if field := next((x for x in _find_path_fields(dependant) if x.alias == name), None):
+    matching_fields = (field for field in _find_path_fields(dependant) if field.alias == name)
+    if field := next(matching_fields, None):
         value, problems = field.validate(value, loc=("path", name))
         if problems:
             raise make_validation_error(connection, problems)

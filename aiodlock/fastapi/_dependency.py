@@ -1,0 +1,288 @@
+"""The `Locked` dependency, which acquires a lock for a request and confirms its lease."""
+
+# Do not add `from __future__ import annotations` to this module. The dependency is a nested
+# function whose annotations refer to local variables of the enclosing function. That import would
+# turn the annotations into strings, and FastAPI could not resolve the variables in them.
+
+import asyncio
+import contextlib
+import inspect
+import logging
+import math
+from collections.abc import AsyncIterator, Callable, Iterator
+from datetime import timedelta
+from functools import lru_cache
+from typing import Annotated, Any, Final, Literal, TypedDict, Unpack
+
+import anyio
+from fastapi import Depends
+from fastapi.requests import HTTPConnection
+
+from .._client import LockClient, validate_lock_options
+from .._core.clock import MIN_TTL_S
+from .._core.errors import (
+    LockError,
+    LostReason,
+    PermissionDeniedError,
+    ServerUnreachableError,
+)
+from .._core.lease import InnerBlock, Lease, get_controller
+from .._core.lock import Lock
+from .._core.options import Backoff
+from .._core.policy import request_leases
+from .._core.validation import LiteralName, describe_value, to_seconds
+from .._recipes.signatures import get_signature
+from ._middleware import STATE_KEY
+from ._name_template import PathNameTemplate, make_validation_error
+
+_log = logging.getLogger("aiodlock")
+
+_NOT_INSTALLED_MESSAGE: Final = "Call aiodlock.fastapi.install(app, locks) for this app first"
+
+
+async def get_lock_client(_connection: HTTPConnection) -> LockClient:
+    """A dependency that provides the client that was passed to `install`.
+
+    `Locked` uses this dependency, so a test can replace the client with `app.dependency_overrides`.
+
+    Raises:
+        RuntimeError: `install` was not called for this app.
+    """
+    # `_connection` starts with an underscore so that it cannot clash with a route's path parameter.
+    client: LockClient | None = getattr(_connection.app.state, "aiodlock", None)
+    if client is None:
+        raise RuntimeError(_NOT_INSTALLED_MESSAGE)
+    return client
+
+
+class _LockedOptions(TypedDict, total=False):
+    """`LockOptions` without `wait_timeout`, which `Locked` declares with a narrower type."""
+
+    ttl: float | timedelta | None
+    auto_extend: bool
+    retry: Backoff | None
+    on_lost: Literal["cancel", "raise"]
+    max_hold: float | timedelta | None
+    reentrant: bool
+    min_hold: float | timedelta | None
+
+
+def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
+    name: str | Callable[..., Any],
+    *,
+    wait_timeout: float | timedelta = 5.0,
+    scope: Literal["function", "request"] = "request",
+    locks: LockClient | None = None,
+    **options: Unpack[_LockedOptions],
+) -> Any:
+    """Return a dependency that holds a lock during the request and provides its `Lease`.
+
+    Use it as `dependencies=[Locked("item:{item_id}")]` on a route or router, or as the parameter
+    `lease: Annotated[Lease, Locked("item:{item_id}")]`. It sends the same commands to the lock
+    server as `LockClient.lock`. With the default scope, it also makes one round trip when the
+    handler returns, to confirm the lease. If one HTTP request uses several `Locked` dependencies
+    with equal arguments, they share one lease.
+
+    During a request, the dependency can raise `LockTimeoutError`, `ServerUnreachableError`,
+    `LeaseLostError`, `PermissionDeniedError` or `WrongLockTypeError`. The handlers that `install`
+    adds turn these errors into HTTP responses. The dependency raises `RuntimeError` if `install`
+    was not called or the `LockClient` is closed.
+
+    If the request is cancelled, the dependency immediately releases the lock or stops waiting for
+    it. Some servers cancel a request when its HTTP client disconnects. While the lock is held,
+    sending one part of the response or one WebSocket message may block for at most the lock's TTL.
+    After that, a warning is logged and the send raises `TimeoutError`, which Starlette turns into
+    `WebSocketDisconnect` for a message. If the request is still running one TTL later, because the
+    error was caught or was raised in another task, the request is cancelled. However, if the
+    blocked part could complete an HTTP response, the send returns without an error, and the request
+    runs its background tasks and commits. Its client may or may not receive the whole response.
+
+    Args:
+        name: A template for the lock name, or a dependency that returns the lock name. A template
+            is filled in with the path parameters, after they are converted to their declared types.
+            For example, if the parameter is an `int`, `042` and `42` refer to the same lock.
+        wait_timeout: The maximum time to wait for the lock in seconds. It must be finite and at
+            least 0.
+        scope: When to release the lock. With `"request"`, the lock is held until the response, its
+            background tasks and every dependency with `yield` have finished, so it covers a commit
+            in such a dependency. If the lease is lost during streaming, the response is aborted.
+            With `"function"`, the lock is released when the handler returns, before any of these.
+            In both cases, a lease that was lost in the handler produces an error response.
+        locks: The client to use instead of the one passed to `install`.
+        options: Keyword arguments for `LockClient.lock`. For a synchronous (`def`) endpoint,
+            `on_lost` defaults to `"raise"` until the endpoint returns, because it runs in a thread
+            that cannot be cancelled.
+
+    Raises:
+        TypeError, ValueError: An argument is invalid, or a parameter of the `name` dependency has
+            neither an annotation nor a default. If a template field is not a path parameter,
+            `ValueError` is not raised until the first request, when the route becomes known.
+    """
+    if wait_timeout in (None, math.inf):
+        raise ValueError(
+            "wait_timeout must be finite, because an HTTP request must not wait for a lock "
+            f"forever. Pass a number of seconds instead of {wait_timeout!r}."
+        )
+    if scope not in ("function", "request"):
+        raise ValueError(f"'scope' must be 'function' or 'request'; got {describe_value(scope)}")
+    if locks is not None and not isinstance(locks, LockClient):
+        raise TypeError(f"'locks' must be a LockClient; got {describe_value(locks)}")
+    # Convert timedeltas to seconds. `Locked` dependencies share a lease only if their options are
+    # equal, and `ttl=60` should count as equal to `ttl=timedelta(minutes=1)`.
+    given = {**options, "wait_timeout": wait_timeout}
+    values = {option: to_seconds(value) for option, value in given.items()}
+    # Validate the options now rather than during a request, on a client that never connects.
+    validate_lock_options(LockClient.from_url("redis://"), values)
+    return _make_lease_dependency(name, scope, locks, tuple(sorted(values.items())))
+
+
+@lru_cache(maxsize=1024)
+def _make_lease_dependency(
+    name: str | Callable[..., Any],
+    scope: Literal["function", "request"],
+    locks: LockClient | None,
+    options: tuple[tuple[str, Any], ...],
+) -> Any:
+    """Build the dependency that provides the lease.
+
+    The result is cached, so `Locked` calls with equal arguments get the same function. FastAPI then
+    runs that function only once per request.
+    """
+    name_dependency = _make_name_dependency(name)
+
+    async def get_explicit_client() -> LockClient | None:
+        return locks
+
+    client_dependency = get_lock_client if locks is None else get_explicit_client
+
+    async def get_lock(
+        _connection: HTTPConnection,
+        _name: Annotated[str, Depends(name_dependency)],
+        _client: Annotated[LockClient, Depends(client_dependency)],
+    ) -> Lock:
+        if STATE_KEY not in _connection.scope:
+            raise RuntimeError(_NOT_INSTALLED_MESSAGE)
+        try:
+            _client._validate_name(_name)  # noqa: SLF001
+        except ValueError as error:
+            problem = {"type": "value_error", "loc": ("lock",), "msg": str(error), "input": _name}
+            raise make_validation_error(_connection, [problem]) from error
+        lock_options = dict(options)
+        if not _is_async(_connection.scope["endpoint"]):
+            # A synchronous endpoint runs in a thread, which cannot be cancelled. Cancelling the
+            # request would close dependencies that the thread is still using. By default, let the
+            # endpoint finish even if the lease is lost.
+            lock_options.setdefault("on_lost", "raise")
+        return _client.lock(LiteralName(_name), **lock_options)
+
+    async def hold_for_handler(
+        _connection: HTTPConnection, _lock: Annotated[Lock, Depends(get_lock)]
+    ) -> AsyncIterator[Lease]:
+        async with _lock as lease:
+            with _track_handler(_connection, lease):
+                yield lease
+
+    if scope == "function":
+        return Depends(hold_for_handler, scope="function")
+    cancel_on_loss = dict(options).get("on_lost") != "raise"
+    return _hold_for_request(get_lock, cancel_on_loss=cancel_on_loss)
+
+
+def _hold_for_request(get_lock: Callable[..., Any], *, cancel_on_loss: bool) -> Any:
+    """Build the dependency for `scope="request"`. `cancel_on_loss` applies after the handler."""
+
+    async def hold_lock(
+        _connection: HTTPConnection, _lock: Annotated[Lock, Depends(get_lock)]
+    ) -> AsyncIterator[Lease]:
+        """Acquire the lock, and stop the response and its background tasks if it is lost."""
+        lease = await _lock.acquire()
+        _connection.scope[STATE_KEY].releases.push_async_callback(_release_after_response, lease)
+        # The body of an `async def` handler may start a task that waits for the request to end. For
+        # such a handler, waiting for this lock counts as a deadlock only after it has returned.
+        if not inspect.iscoroutinefunction(_connection.scope["endpoint"]):
+            request_leases.set((*request_leases.get(), get_controller(lease)))
+        async with InnerBlock(lease):
+            try:
+                yield lease
+            finally:
+                # A closing client waits for this block, but not for the middleware.
+                if get_controller(lease).lost_reason is LostReason.CLOSED:
+                    await get_controller(lease).release_on_exit()
+
+    async def confirm_lease(
+        _connection: HTTPConnection, _lease: Annotated[Lease, Depends(hold_lock, scope="request")]
+    ) -> AsyncIterator[Lease]:
+        """Report a lost lease when the handler returns, before the response and the commit."""
+        try:
+            async with InnerBlock(_lease):
+                with _track_handler(_connection, _lease):
+                    yield _lease
+                # The shortest extension finds a loss that the watchdog has not seen yet. If the
+                # server does not answer, the lease is still valid until its deadline.
+                if _lease.is_held:
+                    with contextlib.suppress(ServerUnreachableError, PermissionDeniedError):
+                        await _lease.extend(MIN_TTL_S)
+        finally:
+            request_leases.set((*request_leases.get(), get_controller(_lease)))
+        # A synchronous handler has now left its thread, so a later loss can prevent the commit.
+        get_controller(_lease).cancel_on_loss = cancel_on_loss
+
+    # FastAPI does not let a dependency with `yield`, such as a session, depend directly on one with
+    # function scope. This function has no scope, so it can be used anywhere.
+    async def get_lease(_lease: Annotated[Lease, Depends(confirm_lease, scope="function")]) -> Any:
+        return _lease
+
+    return Depends(get_lease)
+
+
+@contextlib.contextmanager
+def _track_handler(connection: HTTPConnection, lease: Lease) -> Iterator[None]:
+    """Add the lease to the request's state, and warn if a handler's thread may outlive it."""
+    connection.scope[STATE_KEY].tasks[lease] = asyncio.current_task()
+    try:
+        yield
+    except asyncio.CancelledError:
+        # Unlike `Task.cancel`, a cancelled AnyIO scope waits for the thread.
+        has_waited = anyio.current_effective_deadline() == -math.inf
+        if lease.is_held and not has_waited and not _is_async(connection.scope["endpoint"]):
+            message = "Request cancelled: if its `def` handler is running, it no longer has lock %r"
+            _log.warning(message, lease.name, extra={"lock_name": lease.name})
+        raise
+
+
+async def _release_after_response(lease: Lease) -> None:
+    """Release the lease. The response has been sent, so a failure or a loss can only be logged."""
+    try:
+        if lease.is_held:
+            async with lease:  # Unlike `release`, this reports a loss that the server discovers.
+                pass
+        else:
+            await lease.release()
+    except LockError as error:
+        _log.warning("After the response was sent: %s", error, extra={"lock_name": lease.name})
+
+
+def _make_name_dependency(name: str | Callable[..., Any]) -> Callable[..., Any]:
+    if isinstance(name, str):
+        return PathNameTemplate(name)
+    if not callable(name):
+        raise TypeError(
+            "'name' must be a template such as 'invoice:{invoice_id}', or a FastAPI dependency "
+            f"that returns the lock name; got {describe_value(name)}"
+        )
+    for parameter in get_signature(name).parameters.values():
+        if parameter.annotation is parameter.empty and parameter.default is parameter.empty:
+            raise TypeError(
+                f"The parameter {parameter.name!r} of the name function has no annotation, so "
+                "FastAPI would pass it unparsed text, and '042' and '42' would use different "
+                "locks. Use a template such as 'invoice:{invoice_id}', or an annotated function."
+            )
+    return name
+
+
+def _is_async(function: Callable[..., Any]) -> bool:
+    candidates = (function, inspect.unwrap(function), getattr(function, "__call__", None))  # noqa: B004
+    return any(
+        inspect.iscoroutinefunction(candidate) or inspect.isasyncgenfunction(candidate)
+        for candidate in candidates
+    )

@@ -1,0 +1,126 @@
+"""HTTP responses for lock errors, and their OpenAPI descriptions."""
+
+import logging
+from dataclasses import dataclass, field
+from typing import Any, cast
+
+from fastapi import FastAPI, WebSocket
+from fastapi.requests import HTTPConnection
+from fastapi.responses import JSONResponse
+from fastapi.websockets import WebSocketState
+from starlette.status import WS_1011_INTERNAL_ERROR, WS_1013_TRY_AGAIN_LATER
+
+from .._core.errors import (
+    LeaseLostError,
+    LockError,
+    LockTimeoutError,
+    ServerUnreachableError,
+)
+from .._core.validation import describe_value
+from ..fencing import StaleFenceError
+
+_log = logging.getLogger("aiodlock")
+
+
+def add_error_handlers(app: FastAPI, timeout_status: int, retry_after: int) -> None:
+    """Add a handler for each lock error, unless the application has registered its own."""
+    for error_class, handler in _make_error_handlers(timeout_status, retry_after).items():
+        current_handler = app.exception_handlers.get(error_class, handler)
+        if isinstance(current_handler, _LockErrorHandler):
+            app.add_exception_handler(error_class, cast(Any, handler))  # Handles WebSockets too.
+
+
+def lock_responses(*, timeout_status: int = 423) -> dict[int | str, dict[str, Any]]:
+    """Return OpenAPI descriptions of the 423, 409 and 503 responses of a locked route.
+
+    Pass the result as the `responses` argument of a route or an `APIRouter`.
+
+    Args:
+        timeout_status: The value that you passed to `install`.
+
+    Raises:
+        ValueError: `timeout_status` is not an int from 400 to 599.
+    """
+    validate_timeout_status(timeout_status)
+    responses: dict[int | str, dict[str, Any]] = {}
+    for error_class, handler in _make_error_handlers(timeout_status, retry_after=0).items():
+        if error_class is LockError:
+            # A generic `LockError` produces status 500. Any route can fail with that status, so
+            # there is no need to list it in the OpenAPI schema.
+            continue
+        schema = {"type": "object", "properties": {"detail": {"type": "string"}}}
+        response = responses.setdefault(
+            handler.status, {"description": "", "content": {"application/json": {"schema": schema}}}
+        )
+        response["description"] = f"{response['description']} {handler.detail}".lstrip()
+        if handler.headers:
+            header = {"description": "Seconds to wait.", "schema": {"type": "integer"}}
+            response["headers"] = {"Retry-After": header}
+    return responses
+
+
+def validate_timeout_status(timeout_status: object) -> None:
+    """Raise `ValueError` unless `timeout_status` is an HTTP error status."""
+    if type(timeout_status) is not int or not 400 <= timeout_status <= 599:
+        raise ValueError(
+            f"'timeout_status' must be an int from 400 to 599; got {describe_value(timeout_status)}"
+        )
+
+
+@dataclass(frozen=True)
+class _LockErrorHandler:
+    """Logs a lock error, and sends a generic response that does not reveal the lock name."""
+
+    status: int
+    detail: str
+    headers: dict[str, str] = field(default_factory=dict)
+
+    async def __call__(self, connection: HTTPConnection, error: Exception) -> JSONResponse | None:
+        level = logging.ERROR if self.status >= 500 else logging.INFO
+        _log.log(
+            level,
+            "Request to %r failed with status %d: %s",
+            connection.url.path,
+            self.status,
+            error,
+            extra={"lock_name": getattr(error, "name", None)},
+        )
+        response = JSONResponse({"detail": self.detail}, self.status, self.headers)
+        if not isinstance(connection, WebSocket):
+            return response
+        state = connection.application_state
+        extensions = connection.scope.get("extensions") or {}
+        if state is WebSocketState.CONNECTING and "websocket.http.response" in extensions:
+            await connection.send_denial_response(response)
+        elif state in (WebSocketState.CONNECTING, WebSocketState.CONNECTED):
+            code = WS_1013_TRY_AGAIN_LATER if self.headers else WS_1011_INTERNAL_ERROR
+            await connection.close(code, self.detail)
+        return None
+
+
+class _TimeoutHandler(_LockErrorHandler):
+    """Reports a resource as locked only if the server has said so."""
+
+    async def __call__(self, connection: HTTPConnection, error: Exception) -> JSONResponse | None:
+        # An error that the application created from a message alone has no name.
+        if isinstance(error, LockTimeoutError) and error.name and error.holder is None:
+            detail = "The lock could not be requested in time. Try again later."
+            return await _LockErrorHandler(503, detail, self.headers)(connection, error)
+        return await super().__call__(connection, error)
+
+
+def _make_error_handlers(
+    timeout_status: int, retry_after: int
+) -> dict[type[LockError], _LockErrorHandler]:
+    retry_headers = {"Retry-After": str(retry_after)}
+    return {
+        LockTimeoutError: _TimeoutHandler(
+            timeout_status, "The resource is locked. Try again later.", retry_headers
+        ),
+        ServerUnreachableError: _LockErrorHandler(
+            503, "The lock server is unavailable. Try again later.", retry_headers
+        ),
+        LeaseLostError: _LockErrorHandler(409, "The lock was lost while processing the request."),
+        StaleFenceError: _LockErrorHandler(409, "A newer request has taken over the lock."),
+        LockError: _LockErrorHandler(500, "The request failed because of an internal lock error."),
+    }

@@ -1,0 +1,171 @@
+"""The middleware that releases a request's locks, and limits how long a send may block."""
+
+import asyncio
+import contextlib
+import logging
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial, update_wrapper
+from typing import Any, Final
+
+from fastapi import FastAPI
+from fastapi.middleware import Middleware
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from .._core.lease import Lease
+from .._core.policy import request_leases
+
+_log = logging.getLogger("aiodlock")
+
+STATE_KEY: Final = "aiodlock.request"  # Where the ASGI scope stores the `_RequestState`.
+_STALL_REASON: Final = "its client has gone or stopped reading, and a send blocked for a whole TTL"
+
+
+def add_release_middleware(app: FastAPI) -> None:
+    """Put `_ReleaseMiddleware` on both sides of the app's other middleware when the app starts."""
+    # Do not look up the class's method yet, because ddtrace may patch it after this call.
+    build_stack: Callable[[], ASGIApp] | None = vars(app).get("build_middleware_stack")
+
+    # Wrap the list of middleware and not the finished stack, because OpenTelemetry does not
+    # instrument an app whose stack starts with an unknown class.
+    def build_stack_with_release() -> ASGIApp:
+        release = Middleware(_ReleaseMiddleware)
+        others = [x for x in app.user_middleware if x.cls is not release.cls]
+        app.user_middleware = [release, *others, release]
+        if build_stack:
+            return build_stack()
+        return type(app).build_middleware_stack(app)
+
+    app.build_middleware_stack = build_stack_with_release  # type: ignore[method-assign]
+
+
+@dataclass(frozen=True)
+class _ReleaseMiddleware:
+    """Releases the locks of a request after everything else has finished.
+
+    FastAPI closes dependencies in reverse order, so no dependency can be sure to finish last. Each
+    installed app has one instance outside its other middleware and one inside, and the last one to
+    finish releases. That is the outermost, unless a middleware leaves the route running in a task.
+    """
+
+    app: ASGIApp
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        # A server may copy the context variables of the connection's previous request.
+        request_leases.set(())
+        state = scope.get(STATE_KEY)
+        if state is None or not state.open_middlewares:
+            state = _RequestState()
+            scope[STATE_KEY] = state
+            send = partial(state.send_within_ttl, scope, send)
+            # Sentry names a span after this function, or after its repr if it has no name.
+            update_wrapper(send, state.send_within_ttl)
+        state.open_middlewares += 1
+        try:
+            await self.app(scope, receive, send)
+        finally:
+            state.open_middlewares -= 1
+            if not state.open_middlewares:
+                await state.releases.aclose()
+
+
+class _ResponseProgress:
+    """Tracks whether the client may have a complete HTTP response. Does no I/O.
+
+    Record each message before it is sent, because the server may deliver it even if the send
+    blocks. A WebSocket connection never counts as complete.
+    """
+
+    def __init__(self) -> None:
+        self._body_bytes = math.inf  # The length that the response has announced, if any.
+        self._sent_bytes: float = 0  # Infinite from the last part of the body.
+
+    @property
+    def may_be_complete(self) -> bool:
+        """Whether the recorded messages add up to a complete response."""
+        return self._sent_bytes >= self._body_bytes
+
+    def record_start(self, method: str, message: Message) -> None:
+        """Record the status and headers of the response to a request with this HTTP method."""
+        if method == "HEAD" or message["status"] in (204, 304):
+            self._body_bytes = 0
+        else:
+            headers = dict(message["headers"])
+            self._body_bytes = float(headers.get(b"content-length", math.inf))
+
+    def record_part(self, message: Message) -> None:
+        """Record a part of the body."""
+        self._sent_bytes = self._sent_bytes_after(message)
+
+    def would_complete_stream(self, message: Message) -> bool:
+        """Return whether this part would complete a body that has been partly sent."""
+        is_partly_sent = 0 < self._sent_bytes < self._body_bytes
+        return is_partly_sent and self._sent_bytes_after(message) >= self._body_bytes
+
+    def _sent_bytes_after(self, message: Message) -> float:
+        if not message.get("more_body"):
+            return math.inf
+        return self._sent_bytes + len(message.get("body", b""))
+
+
+@dataclass
+class _RequestState:
+    """The locks of one request, shared by every `_ReleaseMiddleware` that it passes through."""
+
+    tasks: dict[Lease, asyncio.Task[Any] | None] = field(default_factory=dict)  # Their holders.
+    releases: contextlib.AsyncExitStack = field(default_factory=contextlib.AsyncExitStack)
+    open_middlewares: int = 0
+    stall_message: str | None = None
+    response: _ResponseProgress = field(default_factory=_ResponseProgress)
+
+    async def send_within_ttl(self, scope: Scope, send: Send, message: Message) -> None:
+        """Send a message, but do not let a client that has stopped reading keep a lock."""
+        if self.stall_message:
+            if self.response.may_be_complete:
+                return
+            raise TimeoutError(self.stall_message)
+
+        lease = self._find_lease_with_shortest_ttl()
+        if lease is None:
+            await send(message)
+            return
+
+        if message["type"] == "http.response.start":
+            message["headers"] = list(message.get("headers", ()))  # May be an iterator.
+            self.response.record_start(scope["method"], message)
+        elif message["type"] in ("http.response.body", "http.response.pathsend"):
+            if self.response.would_complete_stream(message):
+                # Uvicorn waits for the client to read a part only in the next send. Wait with an
+                # empty part, while the stream is certainly incomplete and can still roll back.
+                empty_part = {**message, "body": b"", "more_body": True}
+                await self.send_within_ttl(scope, send, empty_part)
+            self.response.record_part(message)
+        await self._send_or_abort(send, message, lease)
+
+    async def _send_or_abort(self, send: Send, message: Message, lease: Lease) -> None:
+        """Send a message, and abort the response if that takes longer than the lease's TTL."""
+        try:
+            async with asyncio.timeout(lease.ttl) as timeout:
+                await send(message)
+        except TimeoutError:
+            if not timeout.expired():  # type: ignore[possibly-undefined]
+                raise
+            self.stall_message = f"Aborted a response that holds {lease.name!r}: {_STALL_REASON}"
+            _log.warning("%s", self.stall_message, extra={"lock_name": lease.name})
+            # The server may still deliver the message. If that would complete the response, the
+            # request must go on to commit, however long that takes.
+            if not self.response.may_be_complete:
+                # The error does not end the request if it is caught, or if the sender is another
+                # task, as in a WebSocket broadcast. Leave time for a rollback, and then cancel it.
+                asyncio.get_running_loop().call_later(lease.ttl, self._cancel_holders)
+                raise TimeoutError(self.stall_message) from None
+
+    def _find_lease_with_shortest_ttl(self) -> Lease | None:
+        held_leases = (lease for lease in self.tasks if lease.is_held)
+        return min(held_leases, key=lambda lease: lease.ttl, default=None)
+
+    def _cancel_holders(self) -> None:
+        holders = {task for lease, task in self.tasks.items() if task and lease.is_held}
+        for task in holders:
+            task.cancel()
