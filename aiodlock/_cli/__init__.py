@@ -41,7 +41,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         # A lock name may be outside the encoding, such as the code page of a pipe on Windows.
         sys.stdout.reconfigure(errors="backslashreplace")
     parser = _build_parser()
-    if not (sys.argv[1:] if argv is None else argv):
+    arguments = sys.argv[1:] if argv is None else argv
+    if not arguments:
         parser.print_help(sys.stderr)
         return ExitCode.USAGE
     args, unknown = parser.parse_known_args(argv)

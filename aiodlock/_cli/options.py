@@ -134,9 +134,12 @@ def configure_logging(args: argparse.Namespace) -> None:
     handler.addFilter(_should_print)
     logger = logging.getLogger("aiodlock")
     logger.addHandler(handler)
-    logger.setLevel(
-        logging.INFO if args.verbose else logging.ERROR if args.quiet else logging.WARNING
-    )
+    if args.verbose:
+        logger.setLevel(logging.INFO)
+    elif args.quiet:
+        logger.setLevel(logging.ERROR)
+    else:
+        logger.setLevel(logging.WARNING)
 
 
 def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379/0") -> list[str]:
@@ -210,7 +213,8 @@ def check_not_held_by_parent_run(name: str, holders: Iterable[str]) -> None:
     Raises:
         CommandError: A parent `aiodlock run` process holds the lock, so waiting would deadlock.
     """
-    if not set(os.environ.get(HOLDERS_ENV_VAR, "").split()).isdisjoint(holders):
+    parent_holders = set(os.environ.get(HOLDERS_ENV_VAR, "").split())
+    if not parent_holders.isdisjoint(holders):
         raise UsageError(
             f"lock {name!r} is already held by an enclosing `aiodlock run`, so waiting for it"
             " would deadlock; remove one of the nested `aiodlock run` commands"

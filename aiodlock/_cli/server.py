@@ -58,9 +58,10 @@ def _check_port_available(port: int) -> None:
     try:
         socket.create_server(("127.0.0.1", port)).close()
     except OSError as error:
-        reason = (
-            "is already in use" if error.errno == errno.EADDRINUSE else f"cannot be used ({error})"
-        )
+        if error.errno == errno.EADDRINUSE:
+            reason = "is already in use"
+        else:
+            reason = f"cannot be used ({error})"
         message = f"port {port} {reason}. Choose another port with --port."
         raise CommandError(message, ExitCode.UNREACHABLE) from None
 
@@ -69,11 +70,11 @@ def _check_port_available(port: int) -> None:
 def _exit_on_signals() -> Iterator[None]:
     """Turn SIGINT, SIGTERM and SIGHUP into `SystemExit(0)`, so that cleanup code runs."""
     # Do not install a handler for a signal that is already ignored, such as SIGHUP under nohup.
-    previous_handlers = {
-        signum: handler
-        for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)  # type: ignore[attr-defined, unused-ignore]
-        if (handler := signal.getsignal(signum)) is not signal.SIG_IGN
-    }
+    previous_handlers = {}
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # type: ignore[attr-defined, unused-ignore]
+        handler = signal.getsignal(signum)
+        if handler is not signal.SIG_IGN:
+            previous_handlers[signum] = handler
     is_exiting = False
 
     def exit_once(*_: object) -> None:

@@ -61,12 +61,12 @@ def format_table(
     from rich.table import Table
     from rich.text import Text
 
-    cells = [[TableCell(cell) if isinstance(cell, str) else cell for cell in row] for row in rows]
-    texts = [header, *([cell.text for cell in row] for row in cells)]
-    widths = [max(map(cell_len, column)) for column in zip(*texts, strict=True)]
+    cells = [_to_cells(row) for row in rows]
+    texts = [[cell.text for cell in row] for row in cells]
+    widths = [max(map(cell_len, column)) for column in zip(header, *texts, strict=True)]
     rule = ["-" * width for width in widths]
     if len(rows) > _MAX_RICH_ROWS and columns is None and not use_color:
-        return [_pad_row(line, widths) for line in (header, rule, *texts[1:])]
+        return [_pad_row(line, widths) for line in (header, rule, *texts)]
 
     def to_text(cell: TableCell) -> Text:
         # Use `Text`, because in a plain string Rich would interpret "[b]" as markup and ":lock:" as
@@ -89,15 +89,23 @@ def format_table(
     grid.add_row(*(Text(dashes, overflow="crop", no_wrap=True) for dashes in rule))
     for row in cells:
         grid.add_row(*map(to_text, row))
+    if columns:
+        console_width = max(columns, minimum) + _GAP
+    else:
+        console_width = sum(widths) + _GAP * len(widths)
     output = io.StringIO()
     Console(
         file=output,
-        width=max(columns, minimum) + _GAP if columns else sum(widths) + _GAP * len(widths),
+        width=console_width,
         color_system="standard" if use_color else None,
         force_terminal=False,
         legacy_windows=False,
     ).print(grid, crop=False)
     return [line.rstrip() for line in output.getvalue().splitlines()]
+
+
+def _to_cells(row: Sequence[TableCell | str]) -> list[TableCell]:
+    return [TableCell(cell) if isinstance(cell, str) else cell for cell in row]
 
 
 def _pad_row(texts: Sequence[str], widths: Sequence[int]) -> str:
@@ -163,4 +171,6 @@ def _escape_char(char: str) -> str:
         return rf"\x{code - 0xDC00:02x}"
     if code < 0x80:
         return rf"\x{code:02x}"
-    return rf"\u{code:04x}" if code < 0x10000 else rf"\U{code:08x}"
+    if code < 0x10000:
+        return rf"\u{code:04x}"
+    return rf"\U{code:08x}"

@@ -98,11 +98,14 @@ class BlockingContextManager(Generic[_T]):
                 # the release, so waiting would deadlock. Start the release without waiting for it.
                 call.start()
         except BaseException:
-            (call or Call(lambda: self._exit(error))).finish()
+            if call is None:
+                call = Call(lambda: self._exit(error))
+            call.finish()
             raise
 
     async def _enter(self) -> _Block[_T]:
-        block = _Block(*await self._open_block())
+        manager, value = await self._open_block()
+        block = _Block(manager, value)
         self._blocks.add(weakref.ref(get_current_owner()), block)
         return block
 
@@ -115,4 +118,5 @@ class BlockingContextManager(Generic[_T]):
             with contextlib.suppress(LeaseLostError):
                 await block.manager.__aexit__(None, None, None)
         else:
-            await block.manager.__aexit__(None if error is None else type(error), error, None)
+            exc_type = None if error is None else type(error)
+            await block.manager.__aexit__(exc_type, error, None)

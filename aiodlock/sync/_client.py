@@ -339,7 +339,8 @@ class LockClient:
         get_factory(async_client).take_ownership()
         self._lease_factory = LeaseFactory()
         _async_clients.add(async_client)
-        weakref.finalize(self._lease_factory, _close_discarded_client, async_client).atexit = False
+        finalizer = weakref.finalize(self._lease_factory, _close_discarded_client, async_client)
+        finalizer.atexit = False
 
 
 def _forward(options: Mapping[str, object]) -> dict[str, Any]:
@@ -383,9 +384,9 @@ def _release_leases_at_exit() -> None:
         for runtime in runtimes:
             for controller in runtime.list_controllers():
                 owner = controller.owner or controller.acquiring_thread
-                if isinstance(owner, background_loop.Caller) and (
-                    owner.thread is current_thread or owner.has_finished
-                ):
+                if not isinstance(owner, background_loop.Caller):
+                    continue
+                if owner.thread is current_thread or owner.has_finished:
                     controller.release_in_background()
         # Wait for the releases, and for any timed-out acquisitions to leave the server's queues.
         async with asyncio.timeout(_EXIT_TIMEOUT_S):

@@ -49,11 +49,13 @@ async def lose_lease(
         TimeoutError: The client did not acquire the lock within `wait_timeout`.
         TypeError, ValueError: An argument is invalid.
     """
-    runtime, name = _get_or_create_runtime(locks), validate_name(name)
+    runtime = _get_or_create_runtime(locks)
+    name = validate_name(name)
     deadline = clock.now() + validate_seconds("wait_timeout", wait_timeout, minimum=0)
     while True:
         held = _list_held_lease_controllers(runtime)
-        if controllers := [controller for controller in held if controller.name == name]:
+        controllers = [controller for controller in held if controller.name == name]
+        if controllers:
             break
         if clock.now() >= deadline:
             held_names = sorted(controller.name for controller in held)
@@ -94,7 +96,8 @@ async def paused(
     """
     runtime = _get_or_create_runtime(locks)
     cancel_after = validate_seconds("cancel_after", cancel_after, minimum=0)
-    controllers, release = _list_held_lease_controllers(runtime), runtime.backend.force_release
+    controllers = _list_held_lease_controllers(runtime)
+    release = runtime.backend.force_release
     other_client = LockClient(
         _BorrowedFactory(locks._factory),
         prefix=locks._prefix,
@@ -140,7 +143,8 @@ async def server_unreachable(
     """
     runtime = _get_or_create_runtime(locks)
     seconds = validate_seconds("seconds", seconds, minimum=0)
-    controllers, release = _list_held_lease_controllers(runtime), runtime.backend.force_release
+    controllers = _list_held_lease_controllers(runtime)
+    release = runtime.backend.force_release
     message = "outage simulated by server_unreachable()"
     with _simulate_outage(runtime, message):
         lost = [controller for controller in controllers if controller.remaining <= seconds]

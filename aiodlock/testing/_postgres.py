@@ -16,8 +16,11 @@ from aiodlock._backends.postgres import build_setup_sql
 from ._redis import START_TIMEOUT_S, LockServer, find_installed_server
 
 _SETTINGS = (
-    *("listen_addresses=127.0.0.1", "unix_socket_directories=", "fsync=off"),
-    *("shared_buffers=32MB", "lc_messages=C"),
+    "listen_addresses=127.0.0.1",
+    "unix_socket_directories=",
+    "fsync=off",
+    "shared_buffers=32MB",
+    "lc_messages=C",
     "dynamic_shared_memory_type=mmap",  # Uses files, so a killed server leaks no shared memory.
 )
 
@@ -156,9 +159,9 @@ class _PostgresServer(LockServer):
         except subprocess.CalledProcessError as error:
             raise RuntimeError(f"{program} failed:\n{error.stderr[:1000]}") from None
         except (OSError, subprocess.TimeoutExpired) as error:
-            as_user = (
-                f" as user {self._user!r} (PostgreSQL cannot run as root)" if self._user else ""
-            )
+            as_user = ""
+            if self._user:
+                as_user = f" as user {self._user!r} (PostgreSQL cannot run as root)"
             raise RuntimeError(
                 f"Cannot run {program}{as_user}: {error}. Install PostgreSQL system-wide, "
                 "or set AIODLOCK_POSTGRES to a `postgres` executable that this user can run"
@@ -169,4 +172,8 @@ class _PostgresServer(LockServer):
             fields = (self._data_dir / "postmaster.pid").read_text().split()
         except FileNotFoundError:
             return False
-        return fields[:1] + fields[-1:] == [str(self.process.pid), "ready"]
+        if not fields:
+            return False
+        pid = fields[0]
+        status = fields[-1]
+        return pid == str(self.process.pid) and status == "ready"

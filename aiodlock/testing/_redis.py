@@ -28,7 +28,8 @@ PROBE_TIMEOUT_S = 0.25
 MAX_PORT_ATTEMPTS = 10
 # Choose ports below the range that the operating system assigns to outgoing connections. Otherwise
 # such a connection could take the server's port while the server is restarting.
-FIRST_PORT, PORT_COUNT = 20_000, 10_000
+FIRST_PORT = 20_000
+PORT_COUNT = 10_000
 PR_SET_PDEATHSIG = 1
 
 
@@ -82,8 +83,9 @@ class LockServer:
         self._owner_pid = 0
 
     def __repr__(self) -> str:
-        status = "not started" if self._process is None else f"{self.url} pid={self._process.pid}"
-        return f"<LockServer {status}>"
+        if self._process is None:
+            return "<LockServer not started>"
+        return f"<LockServer {self.url} pid={self._process.pid}>"
 
     @property
     def process(self) -> subprocess.Popen[bytes]:
@@ -165,10 +167,10 @@ class LockServer:
     # Subclasses for other backends override the next two methods and `url`.
 
     def _build_command(self, working_dir: Path) -> list[str]:
-        return [
-            *(_find_server_executable(), "--port", str(self.port), "--bind", "127.0.0.1"),
-            *("--save", "", "--appendonly", "no", "--dir", str(working_dir)),
-        ]
+        executable = _find_server_executable()
+        network_args = ["--port", str(self.port), "--bind", "127.0.0.1"]
+        storage_args = ["--save", "", "--appendonly", "no", "--dir", str(working_dir)]
+        return [executable, *network_args, *storage_args]
 
     def _is_ready(self) -> bool:
         return _is_serving(self.port, self.process.pid)
@@ -223,7 +225,8 @@ class LockServer:
         )
 
     def _read_log_tail(self) -> str:
-        return "\n".join(self._log_path.read_text(errors="replace").splitlines()[-15:])
+        lines = self._log_path.read_text(errors="replace").splitlines()
+        return "\n".join(lines[-15:])
 
     def _stop(self) -> None:
         atexit.unregister(self._stop)
@@ -234,7 +237,8 @@ class LockServer:
         if self._process is not None:
             self.kill()
         shutil.rmtree(self._dir, ignore_errors=True)
-        self._dir = self._process = None
+        self._dir = None
+        self._process = None
 
 
 def _parse_port_argument(server_args: tuple[str, ...]) -> int | None:
@@ -277,8 +281,11 @@ def find_installed_server(
         if path := shutil.which(configured):
             return path
         raise RuntimeError(f"{variable} is set to {configured!r}, which is not an executable")
-    paths = filter(None, map(shutil.which, candidates))
-    return next((path for path in paths if _read_version(path) >= min_version), None)
+    for candidate in candidates:
+        path = shutil.which(candidate)
+        if path and _read_version(path) >= min_version:
+            return path
+    return None
 
 
 @functools.lru_cache(maxsize=16)
@@ -291,7 +298,10 @@ def _read_version(executable: str) -> tuple[int, int]:
     except (OSError, subprocess.SubprocessError):
         return 0, 0
     match = re.search(rb"(\d+)\.(\d+)", output)
-    return (int(match[1]), int(match[2])) if match else (0, 0)
+    if match is None:
+        return 0, 0
+    major, minor = match.groups()
+    return int(major), int(minor)
 
 
 def _find_server_executable() -> str:

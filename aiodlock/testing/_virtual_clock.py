@@ -48,7 +48,8 @@ def virtual_clock() -> Iterator[None]:
     ]
     with contextlib.ExitStack() as stack:
         for owner, name, wrap in patches:
-            stack.enter_context(mock.patch.object(owner, name, wrap(getattr(owner, name))))
+            replacement = wrap(getattr(owner, name))
+            stack.enter_context(mock.patch.object(owner, name, replacement))
         yield
 
 

@@ -71,7 +71,8 @@ def _run(args: argparse.Namespace) -> int:
     result = report.snapshot.result if args.fencing_token is None else None
     if not leases and result is None:
         return _report_no_lease_to_break(report, args)
-    if not _confirm(report, args, _format_question(len(leases), has_result=result is not None)):
+    question = _format_question(len(leases), has_result=result is not None)
+    if not _confirm(report, args, question):
         print_notice(args, "aborted; no lease was broken")
         if args.json:
             _print_json_result([], report)
@@ -110,12 +111,13 @@ def _report_no_lease_to_break(report: LockReport, args: argparse.Namespace) -> i
 def _format_question(lease_count: int, *, has_result: bool) -> str:
     if lease_count == 0:
         return "Discard the cached result?"
-    subject = (
-        f"all {lease_count} leases (use --fencing-token to select one)"
-        if lease_count > 1
-        else "this lease"
-    )
-    return f"Break {subject}{' and discard the cached result' if has_result else ''}?"
+    if lease_count > 1:
+        subject = f"all {lease_count} leases (use --fencing-token to select one)"
+    else:
+        subject = "this lease"
+    if has_result:
+        return f"Break {subject} and discard the cached result?"
+    return f"Break {subject}?"
 
 
 def _confirm(report: LockReport, args: argparse.Namespace, question: str) -> bool:
@@ -151,7 +153,11 @@ async def _break_leases(
         inspector = get_inspector(admin.locks.lock(LiteralName(args.name)))
         if result is not None:
             await inspector.discard_result(result)
-        broken = [lease for lease in leases if await _break_lease(admin, args.name, lease)]
+        broken = []
+        for lease in leases:
+            was_broken = await _break_lease(admin, args.name, lease)
+            if was_broken:
+                broken.append(lease)
         if args.fencing_token is None and result is None:
             result = await inspector.discard_result_cached_by(leases)
         report = await admin.fetch_report(args.name)

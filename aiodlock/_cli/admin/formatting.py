@@ -88,7 +88,8 @@ class LockReport:
         the lowest value among the holders, or among the waiters if there are no holders.
         """
         owner_tokens = [record.owner_token for record in self.snapshot.holders]
-        owner_tokens = owner_tokens or [waiter.token for waiter in self.snapshot.queue]
+        if not owner_tokens:
+            owner_tokens = [waiter.token for waiter in self.snapshot.queue]
         limits = [
             tokens.parse_permits(token)
             for token in owner_tokens
@@ -101,17 +102,21 @@ class LockReport:
         """The lock's type or state, such as "lock", "semaphore", "cooldown" or "free"."""
         if self.snapshot.foreign_type:
             return "not a lock"
-        for first in self.snapshot.holders:
+        if self.snapshot.holders:
+            first = self.snapshot.holders[0]
             if tokens.parse_lock_value(first.value) is None:
                 return "foreign"
             if is_ticket(first.value):
                 return "ticket"
             if tokens.parse_tick(first.value) is not None:
                 return "tick"
-            return "cooldown" if tokens.is_cooldown(first.value) else _KIND_BY_ACCESS[first.access]
+            if tokens.is_cooldown(first.value):
+                return "cooldown"
+            return _KIND_BY_ACCESS[first.access]
         if self.snapshot.guard_pids:
             return "guarded"
-        for waiter in self.snapshot.queue:
+        if self.snapshot.queue:
+            waiter = self.snapshot.queue[0]
             return _KIND_BY_ACCESS[tokens.parse_access_mode(waiter.token)]
         return "free"
 
@@ -170,16 +175,21 @@ def check_key_is_lock(report: LockReport) -> None:
 
 def build_lock_row(report: LockReport) -> tuple[str, ...]:
     """Return the row for one lock in the `ls` table."""
-    first = next(iter(report.snapshot.holders), None)
+    ttl = "-"
+    fencing_token = "-"
+    if report.snapshot.holders:
+        first = report.snapshot.holders[0]
+        ttl = _format_ttl(first)
+        fencing_token = str(first.fencing_token or "-")
     wait = report.longest_wait
     return (
         escape_control_chars(report.name),
         format_state_column(report),
         _format_holder_column(report),
-        _format_ttl(first) if first else "-",
+        ttl,
         str(report.snapshot.waiters),
         "-" if wait is None else format_duration(wait),
-        str(first.fencing_token or "-") if first else "-",
+        fencing_token,
     )
 
 
@@ -190,7 +200,8 @@ def format_state_column(report: LockReport) -> str:
         return "held" if report.snapshot.holders else "not held"
     if report.kind == "read" and report.snapshot.holders:
         noun = "member" if report.is_partition_group else "reader"
-        return f"{holder_count} {noun}{'s' * (holder_count > 1)}"
+        suffix = "s" if holder_count > 1 else ""
+        return f"{holder_count} {noun}{suffix}"
     if report.kind == "semaphore":
         return f"{holder_count} of {report.permits} permits"
     return "writer" if report.kind == "write" else report.kind
@@ -200,10 +211,11 @@ def format_report(report: LockReport, *, max_waiters: int | None = None) -> list
     """Return the lines that `show` and `break` print, with at most `max_waiters` waiters."""
     snapshot = report.snapshot
     is_held = snapshot.holders or snapshot.foreign_type or snapshot.guard_pids
+    state = format_state_column(report) if is_held else _describe_unheld_state(report)
     fields = [
         ("name", escape_control_chars(report.name)),
         ("key", escape_control_chars(report.key)),
-        ("state", format_state_column(report) if is_held else _describe_unheld_state(report)),
+        ("state", state),
     ]
     if report.grace is not None and report.grace.remaining:
         remaining = format_duration(report.grace.remaining)
@@ -287,20 +299,22 @@ def full_report_to_json(report: LockReport) -> dict[str, Any]:
         }
         for waiter in report.snapshot.queue
     ]
-    nodes = [
-        {
-            "node": node,
-            "error": str(vote) if isinstance(vote, Exception) else None,
-            "holders": []
-            if isinstance(vote, Exception)
-            else [_holder_to_json(record) for record in vote.holders],
-        }
-        for node, vote in report.snapshot.votes.items()
-    ]
-    grace = {} if report.grace is None else {"grace_left": report.grace.remaining}
-    result_ttl_left = None if report.snapshot.result is None else report.snapshot.result.ttl_left
-    details = {"result_ttl_left": result_ttl_left, "queue": queue, "nodes": nodes}
-    return report_to_json(report) | details | grace
+    result = report.snapshot.result
+    details: dict[str, Any] = {
+        "result_ttl_left": None if result is None else result.ttl_left,
+        "queue": queue,
+        "nodes": [_vote_to_json(node, vote) for node, vote in report.snapshot.votes.items()],
+    }
+    if report.grace is not None:
+        details["grace_left"] = report.grace.remaining
+    return report_to_json(report) | details
+
+
+def _vote_to_json(node: str, vote: LockSnapshot | Exception) -> dict[str, Any]:
+    if isinstance(vote, Exception):
+        return {"node": node, "error": str(vote), "holders": []}
+    holders = [_holder_to_json(record) for record in vote.holders]
+    return {"node": node, "error": None, "holders": holders}
 
 
 def format_holder_id(record: HolderRecord) -> str:
@@ -324,7 +338,9 @@ def _format_holder_column(report: LockReport) -> str:
         return describe_key_type(snapshot.foreign_type)
     if snapshot.holders:
         return _summarize_holders(snapshot)
-    return "unknown" if snapshot.undecided else "none" + _format_minority_holder_note(snapshot)
+    if snapshot.undecided:
+        return "unknown"
+    return "none" + _format_minority_holder_note(snapshot)
 
 
 def _summarize_holders(snapshot: LockSnapshot) -> str:
@@ -354,12 +370,12 @@ def _describe_unheld_state(report: LockReport) -> str:
 
 def _format_minority_holder_note(snapshot: LockSnapshot) -> str:
     votes = snapshot.votes.values()
-    holding_nodes = sum(isinstance(vote, LockSnapshot) and bool(vote.holders) for vote in votes)
+    holding_nodes = sum(1 for vote in votes if isinstance(vote, LockSnapshot) and vote.holders)
+    if not holding_nodes:
+        return ""
     return (
         f" (its key exists on {holding_nodes} of {len(votes)} nodes,"
         " but no client holds the lock on a majority of the nodes)"
-        if holding_nodes
-        else ""
     )
 
 
@@ -390,14 +406,16 @@ def _format_queue(snapshot: LockSnapshot, max_waiters: int | None) -> list[str]:
     rows = []
     for position, waiter in enumerate(snapshot.queue[:max_waiters], 1):
         access = tokens.parse_access_mode(waiter.token)
-        label = escape_control_chars(_parse_waiter_holder_id(waiter.token)) + (
-            f", {access}" if access else ""
-        )
+        label = escape_control_chars(_parse_waiter_holder_id(waiter.token))
+        if access:
+            label += f", {access}"
         heartbeat = _format_waiter_heartbeat(waiter.ttl_left)
         rows.append((str(position), label, format_duration(waiter.waited), heartbeat))
     output = ["", *format_table(("position", "waiter", "waited", "heartbeat"), rows)]
     hidden_count = snapshot.waiters - len(rows)
-    return output + ([f"and {hidden_count} more"] if hidden_count > 0 else [])
+    if hidden_count > 0:
+        output.append(f"and {hidden_count} more")
+    return output
 
 
 def _format_waiter_heartbeat(ttl_left: float | None) -> str:
@@ -456,7 +474,8 @@ def build_partition_assignments(
         ):
             holder = format_holder_id(report.snapshot.holders[0])
             items_by_holder.setdefault(holder, []).append(report.name.removeprefix(item_prefix))
-    count, quotas = sum(map(len, items_by_holder.values())), dict.fromkeys(items_by_holder, 0)
+    count = sum(len(items) for items in items_by_holder.values())
+    quotas = dict.fromkeys(items_by_holder, 0)
     # A client that joined the group more than once appears in `members` more than once, so add up
     # its quotas.
     for rank, member in enumerate(members):
@@ -494,4 +513,8 @@ def _describe_pending_rebalance(assignment: PartitionAssignment) -> str:
     surplus = len(assignment["items"]) - assignment["quota"]
     if not assignment["is_member"]:
         return f"releasing {surplus} (member left or died)"
-    return f"releasing {surplus}" if surplus > 0 else f"acquiring {-surplus}" if surplus else "-"
+    if surplus > 0:
+        return f"releasing {surplus}"
+    if surplus < 0:
+        return f"acquiring {-surplus}"
+    return "-"

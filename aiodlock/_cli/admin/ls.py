@@ -151,7 +151,8 @@ def _cancel_on_signal() -> Iterator[asyncio.Task[Any]]:
     Yields the current task. The caller must check its `cancelling()` method, because redis-py
     occasionally swallows cancellation on Python 3.11.
     """
-    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    loop = asyncio.get_running_loop()
+    task = asyncio.current_task()
     assert task is not None
     # On Windows, loops have no signal handlers, but `asyncio.run` cancels the task on Ctrl-C.
     signums = () if sys.platform == "win32" else (signal.SIGINT, signal.SIGTERM)

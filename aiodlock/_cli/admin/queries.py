@@ -138,7 +138,9 @@ async def fetch_full_report(args: argparse.Namespace) -> LockReport:
     """Return the state of the lock NAME, including the server's grace period."""
     require_valid_name(args)
     async with open_admin_client(args) as admin:
-        return replace(await admin.fetch_report(args.name), grace=await admin.fetch_grace())
+        report = await admin.fetch_report(args.name)
+        grace = await admin.fetch_grace()
+        return replace(report, grace=grace)
 
 
 async def list_locks_and_partitions(admin: AdminClient, pattern: str, *, limit: int) -> Listing:
@@ -155,7 +157,8 @@ async def list_locks_and_partitions(admin: AdminClient, pattern: str, *, limit: 
     """
     listing = await admin.fetch_listing(pattern, limit)
     assignments: list[PartitionAssignment] = []
-    for group in (report for report in listing.reports if report.is_partition_group):
+    groups = [report for report in listing.reports if report.is_partition_group]
+    for group in groups:
         group_listing = listing
         # Each item of a partition group has its own lock, named "GROUP:ITEM". If `pattern` ends
         # with "*" and the listing was not truncated, the listing already includes these locks.

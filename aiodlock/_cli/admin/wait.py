@@ -74,7 +74,11 @@ def compute_poll_delay(report: LockReport | None) -> float:
     if not report.snapshot.holders:
         return 0.1  # Nobody holds the lock, but the first waiter is about to acquire it.
     remaining = report.snapshot.holders[0].ttl_left
-    return 2.0 if remaining is None else min(remaining + 0.005, max(0.1, min(2.0, remaining / 15)))
+    if remaining is None:
+        return 2.0
+    delay = max(0.1, min(2.0, remaining / 15))
+    just_after_expiry = remaining + 0.005
+    return min(just_after_expiry, delay)
 
 
 async def _run(args: argparse.Namespace) -> int:
@@ -118,7 +122,8 @@ class _LockPoller:
                     report.name, (format_holder_id(record) for record in report.snapshot.holders)
                 )
                 self._report_progress(report)
-            await asyncio.sleep(min(compute_poll_delay(report), max(0.0, self._deadline - now)))
+            time_left = max(0.0, self._deadline - now)
+            await asyncio.sleep(min(compute_poll_delay(report), time_left))
 
     async def _poll(self) -> LockReport | None:
         """Return the lock's state, or None if the server is temporarily unreachable."""
@@ -128,8 +133,10 @@ class _LockPoller:
             if time.monotonic() >= min(self._deadline, self._last_reply_at + _MAX_OUTAGE_S):
                 raise
             is_long_outage = time.monotonic() >= self._last_reply_at + OUTAGE_LOG_DELAY_S
-            level = logging.WARNING if is_long_outage and not self._has_warned else logging.INFO
-            self._has_warned = self._has_warned or is_long_outage
+            level = logging.INFO
+            if is_long_outage and not self._has_warned:
+                level = logging.WARNING
+                self._has_warned = True
             log.log(level, "%s; retrying", error)
             return None
         self._last_reply_at = time.monotonic()

@@ -59,7 +59,11 @@ def _run(args: argparse.Namespace) -> int:
         previous_handler = signal.signal(signal.SIGTERM, lambda signum, _: sys.exit(128 + signum))
         stack.callback(signal.signal, signal.SIGTERM, previous_handler)
         try:
-            url = get_urls(args)[0] if args.url else stack.enter_context(start_server()).url
+            if args.url:
+                url = get_urls(args)[0]
+            else:
+                server = stack.enter_context(start_server())
+                url = server.url
         except RuntimeError as error:
             raise CommandError(str(error), ExitCode.UNREACHABLE) from None
         if not (is_redis_url(url) or url.startswith("postgres")):

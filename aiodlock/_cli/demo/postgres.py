@@ -43,13 +43,16 @@ class NaiveSqlLock:
     _connection: Any = None
 
     def __init__(self, url: str, table: str, name: str, ttl_ms: int | None) -> None:
-        self._url, self._table, self._name, self._ttl_ms = url, table, name, ttl_ms
+        self._url = url
+        self._table = table
+        self._name = name
+        self._ttl_ms = ttl_ms
 
     @asynccontextmanager
     async def __call__(self) -> AsyncIterator[None]:
-        self._connection = connection = (
-            self._connection or await PostgresDatabase(self._url).connect()
-        )
+        if self._connection is None:
+            self._connection = await PostgresDatabase(self._url).connect()
+        connection = self._connection
         acquire_statement = (
             f"""INSERT INTO "{self._table}" AS held VALUES ($1, now() + $2 * interval '1 ms')"""
             " ON CONFLICT (name) DO UPDATE SET ends = excluded.ends WHERE held.ends < now()"

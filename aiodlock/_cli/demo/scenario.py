@@ -18,7 +18,7 @@ from itertools import pairwise
 from math import inf
 from multiprocessing import Pipe, Process
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TimeElapsedColumn
@@ -46,11 +46,14 @@ def run_demo(url: str, duration_s: float) -> bool:
     """Run the demo on the server at `url`, and return whether the results were as expected."""
     prefix = f"aiodlock-demo:{secrets.token_hex(4)}:"
     histories: list[list[Interval]] = []
-    locks, prepare_server = tuple(LOCK_DESCRIPTIONS), _prepare_demo_redis
-    if not is_redis_url(url):
+    if is_redis_url(url):
+        locks = tuple(LOCK_DESCRIPTIONS)
+        prepare_server = _prepare_demo_redis
+    else:
         from aiodlock._cli.demo import postgres
 
-        locks, prepare_server = SQL_LOCK_NAMES, postgres.prepare_demo_database
+        locks = SQL_LOCK_NAMES
+        prepare_server = postgres.prepare_demo_database
     with prepare_server(url, prefix) as server:
         _print_paragraph(
             f"{_WORKER_COUNT} processes compete for one lock on {server}. Most jobs take"
@@ -66,8 +69,9 @@ def run_demo(url: str, duration_s: float) -> bool:
                 )
                 progress.advance(progress.task_ids[0])
     header = ("lock", "acquired", "overlaps", "after the kill", "fencing tokens")
-    rows = [*map(build_result_row, locks, histories)]
-    print("", *format_table(header, rows, use_color=supports_color(sys.stdout)), "", sep="\n")
+    rows = [build_result_row(lock, history) for lock, history in zip(locks, histories, strict=True)]
+    table_lines = format_table(header, rows, use_color=supports_color(sys.stdout))
+    print("", *table_lines, "", sep="\n")
     if not is_expected_outcome(*rows):
         _print_paragraph(
             f"Unexpected result: the demo should find a problem with both {locks[0]!r} and"
@@ -134,7 +138,8 @@ def _run_scenario(
         pool.run_until(lambda: len({interval.worker for interval in pool.history}) == _WORKER_COUNT)
         pool.assign(0, DemoJob(_KILL_AFTER_S, is_fatal=True))
         pool.run_until(lambda: any(interval.was_killed for interval in pool.history))
-        killed_at, acquired = time.monotonic(), len(pool.history)
+        killed_at = time.monotonic()
+        acquired = len(pool.history)
         _print_paragraph(
             f"     killed process 1 while it held the lock; acquisitions so far: {acquired}"
         )
@@ -150,7 +155,8 @@ def _run_scenario(
             pool.assign(1, DemoJob(_LONG_JOB_S))
             pool.run_until(_make_timeout_predicate(_OBSERVATION_S))
             planned_rounds -= 1
-        elapsed_s, acquired_later = time.monotonic() - killed_at, len(pool.history) - acquired
+        elapsed_s = time.monotonic() - killed_at
+        acquired_later = len(pool.history) - acquired
         overlap_count = len(find_overlaps(pool.history))
         _print_paragraph(
             f"     acquisitions in the next {elapsed_s:.1f} s: {acquired_later},"
@@ -168,9 +174,9 @@ def _is_result_conclusive(lock: str, history: Sequence[Interval]) -> bool:
     """Return whether the demo has collected enough data to judge the lock implementation."""
     if lock.endswith("no expiry"):
         return True  # The killed worker holds this lock forever, so more rounds would add no data.
-    _, _, overlap_cell, recovery_cell, _ = build_result_row(lock, history)
+    row = build_result_row(lock, history)
     conclusive_styles = (CellStyle.GOOD, CellStyle.BAD) if lock == "aiodlock" else (CellStyle.BAD,)
-    return recovery_cell.style is CellStyle.GOOD and overlap_cell.style in conclusive_styles
+    return row.recovery.style is CellStyle.GOOD and row.overlaps.style in conclusive_styles
 
 
 def _make_timeout_predicate(seconds: float) -> Callable[[], bool]:
@@ -203,28 +209,32 @@ class _WorkerPool:
             time.sleep(0.05)
             for index in range(_WORKER_COUNT):
                 self._read_messages(index)
-            acquired, holder_count = len(self.history) + len(self._holders), len(self._holders)
+            holder_count = len(self._holders)
+            acquired = len(self.history) + holder_count
             overlap_count = len(find_overlaps(self.history))
             status = f"{acquired:7} acquired  {holder_count} holding  {overlap_count:3} overlaps"
             self._progress.update(self._progress.task_ids[0], description=status, refresh=True)
 
     def assign(self, index: int, job: DemoJob) -> None:
         """Queue `job` for the worker at `index`."""
-        self._workers[index][1].send(job)
+        _, pipe = self._workers[index]
+        pipe.send(job)
 
     def kill(self, index: int) -> None:
         """Kill a worker, and process any messages that it sent before it died."""
-        self._workers[index][0].kill()
-        self._workers[index][0].join()
+        worker, _ = self._workers[index]
+        worker.kill()
+        worker.join()
         with suppress(CommandError):
             self._read_messages(index)
         # If the worker died during a job, the job's end time is unknown. Record the job as ending
         # at the moment it started.
         if index in self._holders:
-            self._record_release(index, self._holders[index][0])
+            enter_ns, _ = self._holders[index]
+            self._record_release(index, enter_ns)
 
     def _read_messages(self, index: int) -> None:
-        pipe = self._workers[index][1]
+        _, pipe = self._workers[index]
         with suppress(EOFError, ConnectionError):  # The worker was killed.
             while pipe.poll():
                 match pipe.recv():
@@ -271,7 +281,8 @@ def find_overlaps(history: Iterable[Interval]) -> list[tuple[Interval, Interval]
     for interval in sorted(history, key=attrgetter("enter_ns")):
         if last and interval.enter_ns < last.leave_ns:
             pairs.append((last, interval))
-        last = max(last or interval, interval, key=attrgetter("leave_ns"))
+        if last is None or interval.leave_ns > last.leave_ns:
+            last = interval
     return pairs
 
 
@@ -287,43 +298,70 @@ def find_fencing_token_violations(history: Iterable[Interval]) -> list[tuple[Int
     ]
 
 
-def build_result_row(lock: str, history: Sequence[Interval]) -> list[TableCell]:
+class ResultRow(NamedTuple):
+    """The cells of one lock in the results table."""
+
+    lock: TableCell
+    acquired: TableCell
+    overlaps: TableCell
+    recovery: TableCell
+    fencing_tokens: TableCell
+
+
+def build_result_row(lock: str, history: Sequence[Interval]) -> ResultRow:
     """Return the row for `lock` in the results table."""
+    return ResultRow(
+        TableCell(lock),
+        TableCell(str(len(history))),
+        _build_overlap_cell(history),
+        _build_recovery_cell(history),
+        _build_fencing_token_cell(history),
+    )
+
+
+def _build_overlap_cell(history: Sequence[Interval]) -> TableCell:
     overlap_count = len(find_overlaps(history))
     had_long_job = any(
         interval.leave_ns - interval.enter_ns > TTL_S * NS_PER_S for interval in history
     )
+    if overlap_count:
+        style = CellStyle.BAD
+    elif had_long_job:
+        style = CellStyle.GOOD
+    else:
+        style = CellStyle.PLAIN
+    return TableCell(str(overlap_count), style)
+
+
+def _build_recovery_cell(history: Sequence[Interval]) -> TableCell:
     killed_ns = min((interval.leave_ns for interval in history if interval.was_killed), default=inf)
     next_ns = min(
         (interval.enter_ns for interval in history if interval.enter_ns > killed_ns), default=inf
     )
+    if next_ns < inf:
+        return TableCell(f"resumed in {(next_ns - killed_ns) / NS_PER_S:.2f} s", CellStyle.GOOD)
+    return TableCell(f"{_WORKER_COUNT - 1} stuck", CellStyle.BAD)
+
+
+def _build_fencing_token_cell(history: Sequence[Interval]) -> TableCell:
+    if not find_fencing_token_violations(history):
+        return TableCell("in order", CellStyle.GOOD)
     has_tokens = any(interval.fencing_token for interval in history)
-    return [
-        TableCell(lock),
-        TableCell(str(len(history))),
-        TableCell(
-            str(overlap_count),
-            CellStyle.BAD if overlap_count else CellStyle.GOOD if had_long_job else CellStyle.PLAIN,
-        ),
-        TableCell(f"resumed in {(next_ns - killed_ns) / NS_PER_S:.2f} s", CellStyle.GOOD)
-        if next_ns < inf
-        else TableCell(f"{_WORKER_COUNT - 1} stuck", CellStyle.BAD),
-        TableCell("out of order" if has_tokens else "none")
-        if find_fencing_token_violations(history)
-        else TableCell("in order", CellStyle.GOOD),
-    ]
+    return TableCell("out of order" if has_tokens else "none")
 
 
 def is_expected_outcome(
-    no_expiry_row: list[TableCell], unchecked_row: list[TableCell], aiodlock_row: list[TableCell]
+    no_expiry_row: ResultRow, unchecked_row: ResultRow, aiodlock_row: ResultRow
 ) -> bool:
     """Return whether both naive locks failed and aiodlock passed.
 
     The naive locks are known to be faulty. If the demo does not detect their failures, then a good
     result for aiodlock proves nothing.
     """
-    controls_failed = no_expiry_row[3].style is unchecked_row[2].style is CellStyle.BAD
-    return controls_failed and all(cell.style is CellStyle.GOOD for cell in aiodlock_row[2:])
+    control_cells = (no_expiry_row.recovery, unchecked_row.overlaps)
+    controls_failed = all(cell.style is CellStyle.BAD for cell in control_cells)
+    aiodlock_cells = (aiodlock_row.overlaps, aiodlock_row.recovery, aiodlock_row.fencing_tokens)
+    return controls_failed and all(cell.style is CellStyle.GOOD for cell in aiodlock_cells)
 
 
 def _print_paragraph(text: str, bullet: str = "") -> None:

@@ -60,7 +60,8 @@ async def _run_jobs(name: str, url: str, prefix: str, pipe: Connection) -> None:
     lock = make_lock_factory(name, url, prefix)
     job: DemoJob | None = None
     while True:
-        job = job or (pipe.recv() if pipe.poll() else DemoJob(SHORT_JOB_S))
+        if job is None:
+            job = pipe.recv() if pipe.poll() else DemoJob(SHORT_JOB_S)
         try:
             async with lock() as lease:
                 await _run_job(job, lease, pipe)
@@ -84,7 +85,8 @@ async def _run_job(job: DemoJob, lease: Lease | None, pipe: Connection) -> None:
         return now_ns
 
     last_ns = take_step()
-    pipe.send((last_ns, lease.fencing_token if lease else None))
+    fencing_token = lease.fencing_token if lease else None
+    pipe.send((last_ns, fencing_token))
     try:
         for _ in range(math.ceil(job.seconds / _STEP_S)):
             await asyncio.sleep(min(job.seconds, _STEP_S))

@@ -60,10 +60,12 @@ def build_findings(
 
     `default_address` is used for observations that do not specify a server.
     """
-    return [
-        Finding(FINDING_KINDS[finding_id], text, default_address if address is None else address)
-        for finding_id, text, address in observations
-    ]
+    findings = []
+    for finding_id, text, address in observations:
+        if address is None:
+            address = default_address
+        findings.append(Finding(FINDING_KINDS[finding_id], text, address))
+    return findings
 
 
 def get_highest_severity(findings: Iterable[Finding]) -> Severity:
@@ -73,8 +75,17 @@ def get_highest_severity(findings: Iterable[Finding]) -> Severity:
 
 
 CHECKS: Final = (
-    *("server", "cluster", "memory", "persistence", "failover", "clock", "permissions"),
-    *("notifications", "latency", "connections", "quorum"),
+    "server",
+    "cluster",
+    "memory",
+    "persistence",
+    "failover",
+    "clock",
+    "permissions",
+    "notifications",
+    "latency",
+    "connections",
+    "quorum",
 )
 
 
@@ -89,7 +100,8 @@ def _load_catalog() -> dict[str, FindingKind]:
     text = "".join(file.read_text("utf-8") for file in files if file.is_file())
     kinds = {check: FindingKind(check, check, Severity.OK) for check in CHECKS}
     for finding_id, entry in tomllib.loads(text).items():
-        why, fix = (" ".join(entry[key].split()) for key in ("why", "fix"))
+        why = " ".join(entry["why"].split())
+        fix = " ".join(entry["fix"].split())
         kinds[finding_id] = FindingKind(
             finding_id, entry["check"], Severity(entry["severity"]), why, fix
         )

@@ -114,7 +114,8 @@ def compute_exit_code(findings: Sequence[Finding], *, is_reachable: bool) -> int
 
     if not is_reachable:
         return ExitCode.UNREACHABLE
-    return {Severity.WARNING: 1, Severity.DANGER: 2}.get(get_highest_severity(findings), 0)
+    exit_codes = {Severity.WARNING: 1, Severity.DANGER: 2}
+    return exit_codes.get(get_highest_severity(findings), 0)
 
 
 async def _diagnose(locks: LockClient, config: DiagnosticsConfig) -> Diagnosis:
@@ -132,9 +133,8 @@ async def _diagnose(locks: LockClient, config: DiagnosticsConfig) -> Diagnosis:
         if diagnosis.includes_latency:
             return diagnosis
         observations += diagnosis.observations
-        final_observation = DiagnosticResult(
-            *classify_latency(await _measure_acquire_latencies(locks), config)
-        )
+        latencies_s = await _measure_acquire_latencies(locks)
+        final_observation = DiagnosticResult(*classify_latency(latencies_s, config))
     except PermissionDeniedError as error:
         final_observation = DiagnosticResult("refused", str(error))
     except (TransientError, LockError) as error:
@@ -153,7 +153,10 @@ async def _measure_acquire_latencies(locks: LockClient) -> list[float]:
             pass
     latencies_s: list[float] = []
     deadline = clock.now() + _SAMPLING_TIMEOUT_S
-    while len(latencies_s) < _MAX_LATENCY_SAMPLES and (started_at := clock.now()) < deadline:
+    while len(latencies_s) < _MAX_LATENCY_SAMPLES:
+        started_at = clock.now()
+        if started_at >= deadline:
+            break
         async with lock:
             latencies_s.append(clock.now() - started_at)
     return latencies_s

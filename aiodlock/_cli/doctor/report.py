@@ -26,7 +26,8 @@ _STYLES: Final = {
 
 def format_text(findings: Sequence[Finding], config: DiagnosticsConfig, *, use_color: bool) -> str:
     """Format the report as text: a table for each server, then explanations and a summary."""
-    width = max(_MIN_WIDTH, min(shutil.get_terminal_size((80, 24)).columns - 1, _MAX_WIDTH))
+    terminal_width = shutil.get_terminal_size((80, 24)).columns
+    width = max(_MIN_WIDTH, min(terminal_width - 1, _MAX_WIDTH))
     lines: list[str] = []
     addresses = dict.fromkeys(finding.address for finding in findings)
     has_multiple_servers = len(addresses) > 1
@@ -40,10 +41,10 @@ def format_text(findings: Sequence[Finding], config: DiagnosticsConfig, *, use_c
     kinds = dict.fromkeys(finding.kind for finding in findings)
     for kind in sorted(kinds, key=lambda kind: kind.severity.rank, reverse=True):
         if kind.severity is not Severity.OK:
-            affected = [item.address for item in findings if item.kind is kind and item.address]
-            lines += _format_explanation(
-                kind, dict.fromkeys(affected) if has_multiple_servers else (), width
-            )
+            affected = []
+            if has_multiple_servers:
+                affected = [item.address for item in findings if item.kind is kind and item.address]
+            lines += _format_explanation(kind, dict.fromkeys(affected), width)
     lines.append(_format_summary(findings, config))
     return "\n".join(lines)
 
@@ -75,13 +76,15 @@ def format_json(findings: Sequence[Finding], config: DiagnosticsConfig, exit_cod
 
 def _build_rows(findings: Sequence[Finding], width: int) -> Iterator[list[TableCell | str]]:
     severity_width = max(len(finding.kind.severity) for finding in findings)
-    check_width = max(len(_HEADER[1]), *(len(finding.kind.check) for finding in findings))
+    _, check_title, _ = _HEADER
+    checks = [finding.kind.check for finding in findings]
+    check_width = max(len(text) for text in (check_title, *checks))
     text_width = width - severity_width - check_width - 4
     for finding in findings:
         kind = finding.kind
-        first, *rest = textwrap.wrap(
-            _escape_unprintable(finding.result), text_width, break_on_hyphens=False
-        ) or [""]
+        result = _escape_unprintable(finding.result)
+        lines = textwrap.wrap(result, text_width, break_on_hyphens=False)
+        first, *rest = lines or [""]
         yield [TableCell(kind.severity, _STYLES[kind.severity]), kind.check, first]
         for line in rest:
             yield ["", "", line]
@@ -93,13 +96,13 @@ def _escape_unprintable(text: str) -> str:
 
 
 def _format_explanation(kind: FindingKind, affected: Collection[str], width: int) -> list[str]:
-    return [
-        f"{kind.severity}: {kind.id} ({kind.check})",
-        *(_wrap_labeled("at", ", ".join(affected), width) if affected else ()),
-        *_wrap_labeled("why", kind.why, width),
-        *_wrap_labeled("fix", kind.fix, width),
-        "",
-    ]
+    lines = [f"{kind.severity}: {kind.id} ({kind.check})"]
+    if affected:
+        lines += _wrap_labeled("at", ", ".join(affected), width)
+    lines += _wrap_labeled("why", kind.why, width)
+    lines += _wrap_labeled("fix", kind.fix, width)
+    lines.append("")
+    return lines
 
 
 def _wrap_labeled(label: str, text: str, width: int) -> list[str]:
@@ -114,10 +117,11 @@ def _wrap_labeled(label: str, text: str, width: int) -> list[str]:
 
 def _format_summary(findings: Sequence[Finding], config: DiagnosticsConfig) -> str:
     counts = Counter(finding.kind.severity for finding in findings)
-    parts = [
-        f"{count} {severity}{'s'[: count != 1]}"
-        for severity in reversed(Severity)
-        if severity is not Severity.OK and (count := counts[severity])
-    ]
+    parts = []
+    for severity in reversed(Severity):
+        count = counts[severity]
+        if severity is not Severity.OK and count:
+            suffix = "" if count == 1 else "s"
+            parts.append(f"{count} {severity}{suffix}")
     heading = f"Summary (TTL {config.ttl:g} s, prefix {config.prefix!r}): "
     return heading + (", ".join(parts) or "no problems found")

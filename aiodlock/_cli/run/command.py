@@ -75,9 +75,9 @@ examples:
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add the `run` command. It is hidden from the help on unsupported platforms."""
-    help_options: dict[str, Any] = (
-        {"help": "run a command while holding a lock"} if _IS_SUPPORTED else {}
-    )
+    help_options: dict[str, Any] = {}
+    if _IS_SUPPORTED:
+        help_options["help"] = "run a command while holding a lock"
     parser = subparsers.add_parser(
         "run",
         **help_options,
@@ -279,8 +279,9 @@ def _build_periodic_job_runner(
     """
     incompatible = (args.wait, args.min_hold, args.permits)
     if any(option is not None for option in incompatible) or args.read_lock or args.write_lock:
+        schedule_option = "--every" if args.cron is None else "--cron"
         raise ValueError(
-            f"{'--every' if args.cron is None else '--cron'} cannot be combined with -n, -w,"
+            f"{schedule_option} cannot be combined with -n, -w,"
             " --min-hold, --permits, --read-lock or --write-lock"
         )
 
@@ -307,9 +308,8 @@ def _build_lock(client: LockClient, args: argparse.Namespace) -> Lock:
         "max_hold": args.max_hold,
         "on_lost": "raise",
     }
-    if args.min_hold is not None and (
-        args.permits is not None or args.read_lock or args.write_lock
-    ):
+    is_shared = args.permits is not None or args.read_lock or args.write_lock
+    if args.min_hold is not None and is_shared:
         raise ValueError(
             "--min-hold cannot be combined with --permits, --read-lock or --write-lock"
         )

@@ -197,9 +197,10 @@ class ChildProcess:
         """
         # A suspended process cannot handle SIGTERM or SIGHUP until it is resumed. Follow these
         # signals with SIGCONT, as shells and init systems do.
-        for current_signal in (
-            (signum, Signals.SIGCONT) if signum in _TERMINATING_SIGNALS else (signum,)
-        ):
+        signals = [signum]
+        if signum in _TERMINATING_SIGNALS:
+            signals.append(Signals.SIGCONT)
+        for current_signal in signals:
             with contextlib.suppress(OSError):
                 if current_signal not in PROCESS_ONLY_SIGNALS:
                     os.killpg(self._pgid, current_signal)
@@ -248,7 +249,8 @@ class ChildProcess:
             self._suspend_self(signum)
 
     def _suspend_self(self, signum: Signals) -> None:
-        pgid = os.getpgrp() if self._terminal.reclaim() else 0
+        was_lent = self._terminal.reclaim()
+        pgid = os.getpgrp() if was_lent else 0
         if suspend_current_process(pgid):
             return  # This process was resumed. The SIGCONT handler will resume the command.
         # The kernel did not suspend this process, because its process group is orphaned (no shell

@@ -73,7 +73,8 @@ class SignalHandler:
             self._listener = previous
 
     def _on_signal(self, signum: Signals) -> None:
-        self.first_signal = self.first_signal or signum
+        if self.first_signal is None:
+            self.first_signal = signum
         if signum in SHUTDOWN_SIGNALS:
             self.shutdown_signal = signum
         if self._listener is not None:

@@ -64,8 +64,13 @@ async def run_command_with_lock(client: LockClient, lock: Lock, command: Sequenc
             except asyncio.CancelledError:
                 assert signal_handler.first_signal is not None
                 return 128 + signal_handler.first_signal
-            log_args = (lease.name, time.monotonic() - started_at, lease.fencing_token, lease.ttl)
-            log.info("acquired %r after %.1f s, fencing token %d, ttl %g s", *log_args)
+            log.info(
+                "acquired %r after %.1f s, fencing token %d, ttl %g s",
+                lease.name,
+                time.monotonic() - started_at,
+                lease.fencing_token,
+                lease.ttl,
+            )
             return await _run_with_lease(lease, command, signal_handler)
 
 
@@ -231,11 +236,11 @@ async def _wait_for_exit_or_loss(
 
 def _describe_stop_reason(lease: Lease, lost_task: asyncio.Task[LostReason | None]) -> str:
     controller = get_controller(lease)
-    if lost_task.done() and (reason := lost_task.result()) is not None:
+    reason = lost_task.result() if lost_task.done() else None
+    if reason is not None:
         return str(controller.make_lost_error(reason))
-    explanation = (
-        f"it could not be extended{describe_failure(controller.failures.error)}"
-        if controller.should_keep_extending()
-        else "of the --max-hold limit"
-    )
+    if controller.should_keep_extending():
+        explanation = f"it could not be extended{describe_failure(controller.failures.error)}"
+    else:
+        explanation = "of the --max-hold limit"
     return f"the lease on {lease.name!r} expires in {lease.remaining:.1f} s because {explanation}"
