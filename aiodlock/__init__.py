@@ -77,6 +77,7 @@ __all__ = [
     "run_in_thread",
 ]
 
-for _public in (globals()[_name] for _name in __all__):
+for _name in __all__:
+    _public = globals()[_name]
     if isinstance(_public, type) and issubclass(_public, Exception):
         _public.__module__ = "aiodlock"  # Use the public path in tracebacks and pickles.

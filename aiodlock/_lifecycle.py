@@ -89,7 +89,8 @@ class ClientLifecycle:
         self._reset_if_forked()
         if self.runtime is not None:
             self._detach_from_closed_loop(self.runtime)
-        self.runtime = runtime = self._create_runtime()
+        runtime = self._create_runtime()
+        self.runtime = runtime
         return runtime
 
     def enter_block(self) -> None:
@@ -193,7 +194,8 @@ class ClientLifecycle:
         if self._close_task is None:
             if self.runtime is not None and self.runtime.loop is not loop:
                 self._detach_from_closed_loop(self.runtime)
-            runtime, self.runtime, self.is_closed = self.runtime, None, True
+            runtime, self.runtime = self.runtime, None
+            self.is_closed = True
             self._close_task = loop.create_task(
                 self._close(runtime, get_current_owner()), name="aiodlock closing"
             )
@@ -215,7 +217,9 @@ class ClientLifecycle:
         )
         holder = tokens.format_holder(label, client_id)
         runtime = ClientRuntime(backend, holder, self._dispatcher, self._factory)
-        if self._max_stall is not None and (factory := self._factory.copy_for_stall_guard()):
+        if self._max_stall is None:
+            return runtime
+        if factory := self._factory.copy_for_stall_guard():
             runtime.stall_guard = StallGuard(
                 runtime,
                 factory,
@@ -243,7 +247,8 @@ class ClientLifecycle:
         if self.runtime is not None:
             self.runtime.abandon_without_loop()
         _inherited_resources.append((self.runtime, self._factory.detach_inherited_resources()))
-        self.runtime = self._close_task = None
+        self.runtime = None
+        self._close_task = None
 
 
 def _reset_clients_after_fork() -> None:

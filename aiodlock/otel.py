@@ -26,8 +26,25 @@ _INSTRUMENTATION_SCOPE: Final = "aiodlock"
 # Histogram buckets in seconds, from a local round trip to an hour-long job. The default buckets of
 # the OpenTelemetry SDK are unsuitable, because they are meant for milliseconds.
 _BUCKET_BOUNDARIES_S: Final = (
-    *(0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5),
-    *(1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0),
+    0.0005,
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    5.0,
+    10.0,
+    30.0,
+    60.0,
+    300.0,
+    900.0,
+    3600.0,
 )
 
 _NAME_ATTRIBUTE: Final = "aiodlock.lock.name"

@@ -112,7 +112,9 @@ def get_caller() -> Caller:
     """Return the context's `Caller`, or a new one if it has none from this thread and task."""
     new = Caller()
     caller = _caller.get(new)
-    return caller if caller.thread is new.thread and caller.task_ref == new.task_ref else new
+    if caller.thread is new.thread and caller.task_ref == new.task_ref:
+        return caller
+    return new
 
 
 def remember_caller() -> None:
@@ -163,7 +165,8 @@ class Call(Generic[_T]):
         self._start_and_wait()
         if self._has_result:
             return self._result
-        error, self._error = self._error or asyncio.CancelledError(), None
+        error = self._error or asyncio.CancelledError()
+        self._error = None
         try:
             raise error
         finally:
@@ -213,7 +216,8 @@ class Call(Generic[_T]):
             self._result = await self._function()
             self._has_result = True
         except BaseException as error:  # `result` raises the error in the calling thread.
-            self._error, self.has_failed = error, True
+            self._error = error
+            self.has_failed = True
         # Remove the task here instead of in a done callback, which would take an extra iteration of
         # the event loop.
         _tasks.discard(self._task)
@@ -272,12 +276,15 @@ class _Event:
             # would then hang in `set()`. Use a plain lock instead, which is implemented in C.
             lock = _thread.allocate_lock()
             lock.acquire()
-            self._wait, self.set = lock.acquire, lock.release
+            self._wait = lock.acquire
+            self.set = lock.release
         else:
             from gevent.event import Event
 
-            event, hub = Event(), gevent.get_hub()
-            self._wait, self.set = event.wait, lambda: hub.loop.run_callback_threadsafe(event.set)
+            event = Event()
+            hub = gevent.get_hub()
+            self._wait = event.wait
+            self.set = lambda: hub.loop.run_callback_threadsafe(event.set)
 
     def wait(self) -> None:
         while not self._wait(timeout=_WAIT_INTERVAL_S):
@@ -325,7 +332,8 @@ class _BackgroundLoop(asyncio.SelectorEventLoop):
         # wake-up signal for a callback that another thread has just submitted.
         os.eventfd_read(event_fd)  # type: ignore[attr-defined, unused-ignore]
         while self._submitted:
-            self._submitted.popleft()()
+            callback = self._submitted.popleft()
+            callback()
 
     def close(self) -> None:
         super().close()
@@ -337,11 +345,10 @@ class _BackgroundLoop(asyncio.SelectorEventLoop):
         # Each lookup runs in a new thread. Use the unpatched `getaddrinfo`, because gevent's
         # version would create a gevent event loop (a hub) in every one of those threads.
         gevent = _get_gevent()
-        resolve = (
-            socket.getaddrinfo
-            if gevent is None
-            else gevent.monkey.get_original("socket", "getaddrinfo")
-        )
+        if gevent is None:
+            resolve = socket.getaddrinfo
+        else:
+            resolve = gevent.monkey.get_original("socket", "getaddrinfo")
         return await self.run_in_executor(None, lambda: resolve(host, port, **options))
 
     def run_in_executor(  # type: ignore[override]
@@ -416,7 +423,8 @@ def _start_native_thread(target: Callable[[], None], *, name: str) -> None:
         # Start a real OS thread. Under gevent, `threading.Thread` creates a greenlet in the
         # caller's thread. Django would then detect a running event loop in that thread and refuse
         # to run queries.
-        gevent.monkey.get_original("_thread", "start_new_thread")(_run_under_gevent, (target,))
+        start_new_thread = gevent.monkey.get_original("_thread", "start_new_thread")
+        start_new_thread(_run_under_gevent, (target,))
 
 
 def _run_under_gevent(target: Callable[[], None]) -> None:
@@ -434,8 +442,12 @@ def _forward_record_to_hub(record: logging.LogRecord) -> bool:
     gevent patches the mutexes of log handlers. A native thread that competes with greenlets for
     such a mutex can wait forever, and the background loop would then extend no leases.
     """
-    gevent, hub = _get_gevent(), _hubs.get(os.getpid())
-    if hub is None or hub.thread_ident == gevent.monkey.get_original("_thread", "get_ident")():
+    gevent = _get_gevent()
+    hub = _hubs.get(os.getpid())
+    if hub is None:
+        return True
+    get_ident = gevent.monkey.get_original("_thread", "get_ident")
+    if hub.thread_ident == get_ident():
         return True
     hub.loop.run_callback_threadsafe(gevent.spawn, _log.handle, record)
     return False
@@ -444,7 +456,9 @@ def _forward_record_to_hub(record: logging.LogRecord) -> bool:
 def _get_gevent() -> Any:
     """Return the `gevent` module if it has patched the standard library, and otherwise None."""
     monkey = sys.modules.get("gevent.monkey")
-    return sys.modules["gevent"] if monkey and monkey.is_anything_patched() else None
+    if monkey and monkey.is_anything_patched():
+        return sys.modules["gevent"]
+    return None
 
 
 def _forget_loops_after_fork() -> None:

@@ -58,8 +58,10 @@ class Credentials:
         try:
             # A synchronous function runs in a thread. Such a function often makes a network
             # request, and blocking the event loop would delay the extension of leases.
-            is_async = inspect.iscoroutinefunction(self._function)
-            result = self._function() if is_async else await self._call_in_thread()
+            if inspect.iscoroutinefunction(self._function):
+                result = self._function()
+            else:
+                result = await self._call_in_thread()
             if inspect.isawaitable(result):
                 result = await result
         except Exception as error:
@@ -94,10 +96,15 @@ class Credentials:
         call = loop.run_in_executor(None, contextvars.copy_context().run, self._function)
         # If the function fails after the caller has stopped waiting, asyncio would log "exception
         # was never retrieved". Retrieve the exception in a callback to prevent that.
-        call.add_done_callback(lambda _: call.cancelled() or call.exception())
+        call.add_done_callback(_retrieve_exception)
         self._thread_calls = [*calls, call]
         await asyncio.wait((call,))
         return call.result()
+
+
+def _retrieve_exception(future: asyncio.Future[Any]) -> None:
+    if not future.cancelled():
+        future.exception()
 
 
 def _get_provider_method(provider: object) -> Callable[[], Any]:

@@ -175,11 +175,10 @@ class NoMajorityError(TransientError):
         self, outcome: Literal["unreachable", "undecided"], nodes: Mapping[str, str]
     ) -> None:
         details = "; ".join(f"{node}: {response}" for node, response in nodes.items())
-        summary = (
-            "too few Redlock nodes responded"
-            if outcome == "unreachable"
-            else "the quorum is undecided"
-        )
+        if outcome == "unreachable":
+            summary = "too few Redlock nodes responded"
+        else:
+            summary = "the quorum is undecided"
         super().__init__(f"{summary} ({details})")
         self.outcome = outcome
         self.nodes = nodes
@@ -253,8 +252,10 @@ def make_lease_lost_error(
     """Build a `LeaseLostError` that includes `failure`, the error of the last extension, if any."""
     message = _format_loss_message(name, fencing_token, reason) + describe_failure(failure)
     error = LeaseLostError(message, name=name, fencing_token=fencing_token, reason=reason)
-    if failure is not None:
-        error.__cause__ = failure.original_error if isinstance(failure, TransientError) else failure
+    if isinstance(failure, TransientError):
+        error.__cause__ = failure.original_error
+    elif failure is not None:
+        error.__cause__ = failure
     return error
 
 
@@ -271,7 +272,9 @@ def describe_loss(reason: LostReason, failure: Exception | None) -> str:
 
 def describe_failure(failure: Exception | None) -> str:
     """Return the text to append to a message about a lease whose last extension may have failed."""
-    return "" if failure is None else f". The last error while extending the lease was: {failure}"
+    if failure is None:
+        return ""
+    return f". The last error while extending the lease was: {failure}"
 
 
 def _format_loss_message(name: str, fencing_token: int | None, reason: LostReason) -> str:

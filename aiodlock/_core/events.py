@@ -9,7 +9,7 @@ import logging
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, Literal, cast
+from typing import Final, Literal
 
 from . import clock, tokens
 from .errors import CachedResultFound, LockTimeoutError, LostReason, ServerUnreachableError
@@ -153,8 +153,10 @@ def validate_observers(value: object) -> tuple[Observer, ...]:
     """Convert the `observer` argument to a tuple. Raise TypeError if an observer is invalid."""
     if value is None:
         return ()
-    is_sequence = isinstance(value, Sequence) and not isinstance(value, str | bytes)
-    observers = tuple(cast(Sequence[Observer], value if is_sequence else [value]))
+    if isinstance(value, Sequence) and not isinstance(value, str | bytes):
+        observers = tuple(value)
+    else:
+        observers = (value,)
     for observer in observers:
         if not isinstance(observer, Observer):
             raise TypeError(
@@ -193,7 +195,13 @@ class EventDispatcher:
         if not self._observers and not _log.isEnabledFor(logging.DEBUG):
             return None
         access = tokens.parse_access_mode(token_suffix)
-        kind: LockKind = "semaphore" if access == "permit" else access or "lock"
+        kind: LockKind
+        if access is None:
+            kind = "lock"
+        elif access == "permit":
+            kind = "semaphore"
+        else:
+            kind = access
         return AcquisitionTracker(self, name, kind, holder)
 
     def emit(self, method: str, event: LockEvent) -> None:
@@ -276,15 +284,17 @@ class AcquisitionTracker:
     ) -> tuple[int, str, LockKind, str, int | None, float, float, float]:
         """Return the values of the `LockEvent` fields, in order."""
         now = self._released_at or clock.now()
-        acquired_at = self._acquired_at
+        acquired_at = now if self._acquired_at is None else self._acquired_at
+        waited = acquired_at - self._started_at
+        held_for = now - acquired_at
         return (
             self._acquisition_id,
             self._name,
             self._kind,
             self._holder,
             self._fencing_token,
-            (now if acquired_at is None else acquired_at) - self._started_at,
-            0.0 if acquired_at is None else now - acquired_at,
+            waited,
+            held_for,
             remaining,
         )
 

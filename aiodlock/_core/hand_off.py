@@ -31,7 +31,8 @@ class LocalHandOff:
 
     def discard(self, name: str, waiter: Any) -> None:
         """Record that `waiter` is no longer waiting."""
-        if (waiters := self._waiters.get(name)) and waiter in waiters:
+        waiters = self._waiters.get(name)
+        if waiters and waiter in waiters:
             del waiters[waiter]
             if not waiters:
                 del self._waiters[name]
@@ -40,4 +41,5 @@ class LocalHandOff:
     def wake_next(self, name: str) -> None:
         """Make the oldest waiter poll, unless another client may be next. Call before releasing."""
         if name in self._waiters and name not in self._contested:
-            next(iter(self._waiters[name])).wake()
+            oldest = next(iter(self._waiters[name]))
+            oldest.wake()

@@ -141,11 +141,11 @@ class LockInspector:
         result = snapshot.result if fencing_token is None else None
         if result is not None:
             await self.discard_result(result)
-        broken = [
-            await self.break_lease(record.value)
-            for record in snapshot.holders
-            if fencing_token in (None, record.fencing_token)
-        ]
+        broken = []
+        for record in snapshot.holders:
+            if fencing_token in (None, record.fencing_token):
+                was_removed = await self.break_lease(record.value)
+                broken.append(was_removed)
         if fencing_token is None and result is None:
             result = await self.discard_result_cached_by(snapshot.holders)
         return any(broken) or result is not None
@@ -194,7 +194,8 @@ class LockInspector:
         if not fencing_tokens or not isinstance(backend, SupportsResultCache):
             return None
         with self._translate_errors():
-            result = (await backend.inspect(self._name, timeout=self._timeout)).result
+            snapshot = await backend.inspect(self._name, timeout=self._timeout)
+        result = snapshot.result
         if result is None or result.fencing_token not in fencing_tokens:
             return None
         await self.discard_result(result)
@@ -205,9 +206,10 @@ class LockInspector:
         backend = self._get_or_create_runtime().backend
         with self._translate_errors():
             snapshot = await backend.inspect(self._name, timeout=self._timeout)
-            if snapshot.foreign_type or any(
+            is_other_lock_type = any(
                 (record.access is not None) != self._is_shared for record in snapshot.holders
-            ):
+            )
+            if snapshot.foreign_type or is_other_lock_type:
                 raise make_wrong_type_error(self._name)
             if snapshot.undecided and not self._is_shared:
                 raise snapshot.undecided
@@ -229,7 +231,8 @@ async def list_locks(
         )
     with translate_errors("Listing locks failed", name=pattern):
         listing = await get_runtime().backend.list_names(pattern, limit=limit, timeout=timeout)
-        locks, errors = {}, dict(listing.errors)
+        locks = {}
+        errors = dict(listing.errors)
         async for name, snapshot in read_in_batches(
             listing.names, lambda name: get_runtime().backend.inspect(name, timeout=timeout)
         ):
@@ -238,7 +241,8 @@ async def list_locks(
             elif snapshot.undecided:  # The Redlock nodes that failed may hold the deciding votes.
                 votes = _make_lock_info(snapshot).votes
                 errors |= {vote.node: vote.error for vote in votes if vote.error is not None}
-    return LockListing(locks, not (listing.is_truncated or errors), errors)
+    is_complete = not listing.is_truncated and not errors
+    return LockListing(locks, is_complete, errors)
 
 
 async def read_in_batches(
@@ -257,12 +261,7 @@ async def read_in_batches(
 def _make_lock_info(snapshot: LockSnapshot) -> LockInfo:
     """Convert a snapshot to its public form, which omits the owner tokens."""
     holder, ttl_left, fencing_token = _get_first_holder_fields(snapshot)
-    votes = tuple(
-        Vote(node, None, None, str(vote))
-        if isinstance(vote, Exception)
-        else Vote(node, *_get_first_holder_fields(vote)[:2], None)
-        for node, vote in snapshot.votes.items()
-    )
+    votes = tuple(_make_vote(node, vote) for node, vote in snapshot.votes.items())
     holders = tuple(
         Holder(
             tokens.describe_holder_or_value(record.value),
@@ -285,8 +284,18 @@ def _make_lock_info(snapshot: LockSnapshot) -> LockInfo:
     )
 
 
+def _make_vote(node: str, response: LockSnapshot | Exception) -> Vote:
+    if isinstance(response, Exception):
+        return Vote(node, holder=None, ttl_left=None, error=str(response))
+    holder, ttl_left, _ = _get_first_holder_fields(response)
+    return Vote(node, holder, ttl_left, error=None)
+
+
 def _get_first_holder_fields(snapshot: LockSnapshot) -> tuple[str | None, float | None, int | None]:
     """Return the first holder's name, remaining TTL and fencing token."""
-    for record in snapshot.holders:
+    if snapshot.holders:
+        record = snapshot.holders[0]
         return tokens.describe_holder_or_value(record.value), record.ttl_left, record.fencing_token
-    return NOT_A_LOCK if snapshot.foreign_type else None, None, None
+    if snapshot.foreign_type:
+        return NOT_A_LOCK, None, None
+    return None, None, None

@@ -96,9 +96,9 @@ class LockPolicy:
             RuntimeError: The task would deadlock.
         """
         for controller in controllers:
-            is_held_by_caller = controller.owner is get_current_owner() and tokens.is_owned_by(
-                current_value, controller.token
-            )
+            if controller.owner is not get_current_owner():
+                continue
+            is_held_by_caller = tokens.is_owned_by(current_value, controller.token)
             if is_held_by_caller and waits_indefinitely and controller.is_held_indefinitely:
                 raise RuntimeError(
                     f"Deadlock: this {describe_current_owner()} already holds lock "

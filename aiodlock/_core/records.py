@@ -55,7 +55,9 @@ class HolderRecord(NamedTuple):
             return cls(value, ttl_left, None, None)
         access = "read" if is_downgraded else parse_access_mode(parsed.owner_token)
         age_us = now_us - parsed.fencing_token
-        held_for = age_us / 1e6 if age_us >= 0 and parsed.fencing_token else None
+        held_for = None
+        if age_us >= 0 and parsed.fencing_token:
+            held_for = age_us / 1e6
         return cls(value, ttl_left, parsed.fencing_token or None, access, held_for)
 
     @property

@@ -69,7 +69,11 @@ def _get_mutex() -> _thread.RLock:
     # The mutex is reentrant, because the garbage collector can run `Lease.__del__` in a thread that
     # already holds it. It comes from `_thread`, because gevent replaces `threading.RLock` with a
     # lock for greenlets, and this mutex must synchronize OS threads.
-    return _mutexes.get(pid := os.getpid()) or _mutexes.setdefault(pid, _thread.RLock())
+    pid = os.getpid()
+    mutex = _mutexes.get(pid)
+    if mutex is None:
+        mutex = _mutexes.setdefault(pid, _thread.RLock())
+    return mutex
 
 
 def _locked() -> contextlib.AbstractContextManager[object]:
@@ -222,7 +226,8 @@ class StallGuard:
         # Two warnings are logged at most once per stall: one about the stall itself, and one about
         # a failed extension. To avoid repeating them, remember the start time of the last stall for
         # which each warning was logged.
-        self._stall_logged_at = self._failure_logged_at = -math.inf
+        self._stall_logged_at = -math.inf
+        self._failure_logged_at = -math.inf
 
         # A task copies the current context variables and keeps their values alive. Start the
         # guard's long-running task in an empty context, so that the caller's values can be freed.
@@ -264,7 +269,8 @@ class StallGuard:
     def _answer_probe(self) -> None:
         with _locked():
             self._is_probing = False
-            self._responsive_at, self._thread_id = clock.now(), threading.get_ident()
+            self._responsive_at = clock.now()
+            self._thread_id = threading.get_ident()
 
     # Methods that run on the background loop
 
@@ -335,7 +341,8 @@ class StallGuard:
 
     async def _extend_overdue_leases(self, backend: Backend, stalled_at: float) -> None:
         async with _locked_async():
-            thread_id, leases = self._thread_id, self._leases.copy()
+            thread_id = self._thread_id
+            leases = self._leases.copy()
             overdue = [each for each in leases if leases[each].is_overdue(each.options.ttl)]
         # The lease that expires first determines the timeout of its whole batch. To keep that lease
         # from forcing a short timeout on leases with much more time left, batch leases together
@@ -345,7 +352,8 @@ class StallGuard:
         for controller in overdue:
             if self._retry_at.get(controller, now) <= now:
                 lease = _LeaseCopy(controller, leases[controller], backend)
-                groups[lease.request.ttl_ms, math.frexp(lease.deadline - now)[1]].append(lease)
+                _, remaining_exponent = math.frexp(lease.deadline - now)
+                groups[lease.request.ttl_ms, remaining_exponent].append(lease)
         size = backend.max_extend_batch
         for group in groups.values():
             for start in range(0, len(group), size):
@@ -365,9 +373,11 @@ class StallGuard:
         # lease in the batch has a response or has timed out. If the retry ran until the deadline,
         # one slow response could delay the successful results until it was too late to use them.
         is_retry = any(lease.controller in self._retry_at for lease in batch)
-        self._retry_at.update((lease.controller, now + remaining / 2) for lease in batch)
+        for lease in batch:
+            self._retry_at[lease.controller] = now + remaining / 2
+        timeout = remaining / 2 if is_retry else remaining
         task = asyncio.create_task(
-            self._extend(backend, batch, remaining / 2 if is_retry else remaining, stalled_at),
+            self._extend(backend, batch, timeout, stalled_at),
             name="aiodlock max_stall batch",
         )
         self._tasks.add(task)
@@ -414,7 +424,8 @@ class StallGuard:
     def _warn_about_stall(
         self, controller: LeaseController, stalled_at: float, thread_id: int
     ) -> None:
-        frames, blocked_s = _capture_stack(thread_id), clock.now() - stalled_at
+        frames = _capture_stack(thread_id)
+        blocked_s = clock.now() - stalled_at
         self._log_in_thread(
             lambda: _log.warning(
                 "The event loop has been blocked for %.1f s (max_stall=%g). A background thread "
@@ -441,5 +452,10 @@ def _capture_stack(thread_id: int) -> list[tuple[FrameType, int]]:
     # On free-threaded Python (no GIL), reading the frames of a running thread can crash the
     # interpreter, so return no frames there.
     has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
-    frame = sys._current_frames().get(thread_id) if has_gil else None  # noqa: SLF001 - documented
-    return [] if frame is None else list(traceback.walk_stack(frame))[:_MAX_STACK_FRAMES][::-1]
+    if not has_gil:
+        return []
+    frame = sys._current_frames().get(thread_id)  # noqa: SLF001 - documented
+    if frame is None:
+        return []
+    innermost = list(traceback.walk_stack(frame))[:_MAX_STACK_FRAMES]
+    return innermost[::-1]

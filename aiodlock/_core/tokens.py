@@ -154,17 +154,20 @@ def format_tick_holder(holder: str, tick: int) -> str:
 def parse_tick(value: str) -> int | None:
     """Return the POSIX timestamp of the cron run recorded in `value`, or None if there is none."""
     match = _TICK_HOLDER_PATTERN.match(value)
+    if match is None:
+        return None
     try:
-        return int(datetime.fromisoformat(match[1]).timestamp()) if match else None
+        return int(datetime.fromisoformat(match[1]).timestamp())
     except ValueError:
         return None
 
 
 def parse_access_mode(owner_token: str) -> Access | None:
     """Return the access mode encoded in an owner token's suffix, or None if it has no suffix."""
-    for letter in owner_token.rpartition(":")[2].strip("0123456789"):
-        return _ACCESS_BY_SUFFIX.get(letter)
-    return None
+    suffix_letters = owner_token.rpartition(":")[2].strip("0123456789")
+    if not suffix_letters:
+        return None
+    return _ACCESS_BY_SUFFIX.get(suffix_letters[0])
 
 
 def parse_permits(owner_token: str) -> float:
@@ -259,7 +262,8 @@ class HandOverTicket(NamedTuple):
         if not isinstance(text, str):
             raise TypeError(f"{requirement}; got {type(text).__qualname__}")
         try:
-            packed = base64.b64decode(text + "=" * (-len(text) % 4), altchars="-_", validate=True)
+            padding = "=" * (-len(text) % 4)
+            packed = base64.b64decode(text + padding, altchars="-_", validate=True)
             value, _, name = packed.decode().partition(" ")
             if is_ticket(value):
                 return cls(validate_name(name), value)

@@ -202,8 +202,12 @@ def validate_min_hold(min_hold: object, max_hold: float | None) -> float | None:
     """Convert `min_hold` to seconds. Raise ValueError if it exceeds `max_hold`."""
     if min_hold is None:
         return None
-    maximum = clock.MAX_TTL_S if max_hold is None else max_hold
-    parameter = "min_hold" if max_hold is None else "min_hold (which cannot exceed 'max_hold')"
+    if max_hold is None:
+        maximum = clock.MAX_TTL_S
+        parameter = "min_hold"
+    else:
+        maximum = max_hold
+        parameter = "min_hold (which cannot exceed 'max_hold')"
     return validate_seconds(parameter, min_hold, minimum=0.001, maximum=maximum)
 
 

@@ -9,7 +9,7 @@ import re
 import string
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager
-from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, ParamSpec, TypeAlias, TypeVar
 
 from .._core.validation import describe_value, has_memory_address, validate_name
 from .signatures import get_signature
@@ -24,6 +24,15 @@ _FIELD_PATTERN: Final = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*")
 _SECRET_MASK: Final = "*" * 10  # pydantic hides secret values behind this string.
 _NONE_PATTERN: Final = re.compile(r"(?<![A-Za-z])None(?![A-Za-z])")
 _FORMATTER: Final = string.Formatter()
+
+
+class _TemplatePart(NamedTuple):
+    """Literal text and the field that follows it, as parsed by `string.Formatter`."""
+
+    literal: str
+    field: str | None
+    spec: str | None
+    conversion: str | None
 
 
 class NameTemplate:
@@ -42,7 +51,7 @@ class NameTemplate:
         self._signature = signature
         if not self._validate_fields(text):
             validate_name(text.format())
-        self._parts = list(_FORMATTER.parse(text))
+        self._parts = [_TemplatePart(*part) for part in _FORMATTER.parse(text)]
 
     def render(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         """Return the lock name for a call with these arguments.
@@ -57,9 +66,10 @@ class NameTemplate:
         for index, (literal, field, spec, conversion) in enumerate(self._parts):
             name += literal
             if field is not None:
-                value = _FORMATTER.get_field(field, (), bound.arguments)[0]
+                value, _ = _FORMATTER.get_field(field, (), bound.arguments)
                 converted = _FORMATTER.convert_field(value, conversion)
-                text = format(converted, (spec or "").format_map(bound.arguments))
+                filled_spec = (spec or "").format_map(bound.arguments)
+                text = format(converted, filled_spec)
                 self._reject_process_dependent_field(field, value, text)
                 name += self._sanitize_field(index, value, text)
         return name
@@ -129,8 +139,9 @@ class OnceNameTemplate(NameTemplate):
 
     def __init__(self, text: str, signature: inspect.Signature) -> None:
         super().__init__(text, signature)
-        for (_, field, spec, _), (literal, _, next_spec, _) in itertools.pairwise(self._parts):
-            if field and not (literal or spec or next_spec):
+        for part, next_part in itertools.pairwise(self._parts):
+            field = part.field
+            if field and not (next_part.literal or part.spec or next_part.spec):
                 raise ValueError(
                     f"Template {text!r} needs a separator after {{{field}}}. Without a separator, "
                     "calls with different arguments, such as (1, 23) and (12, 3), could get the "
@@ -138,7 +149,8 @@ class OnceNameTemplate(NameTemplate):
                 )
 
     def _sanitize_field(self, index: int, value: object, text: str) -> str:
-        (_, field, _, conversion), *following = self._parts[index:]
+        _, field, _, conversion = self._parts[index]
+        following = self._parts[index + 1 :]
         if value is None and conversion != "r":
             raise TypeError(
                 f"Template {self._text!r}: {{{field}}} is None, so unrelated calls would share a "
@@ -158,10 +170,10 @@ class OnceNameTemplate(NameTemplate):
                 f"cached result. Pass a non-empty value. To allow empty values, write "
                 f"{{{field}!r}} in the template."
             )
-        if isinstance(value, str) and any(part[1] for part in following):
+        if isinstance(value, str) and any(part.field for part in following):
             # Escape the separator inside the value. Otherwise the template "{x}:{y}" would produce
             # the same name for the arguments ("a:b", "c") and ("a", "b:c").
-            separator = following[0][0][:1]
+            separator = following[0].literal[:1]
             text = "".join(f"%{ord(c):02X}" if c in ("%", separator) else c for c in text)
         return text
 
@@ -207,7 +219,8 @@ class NameFunction:
         if not isinstance(name, str):
             raise TypeError(f"{self._subject} must return a str; got {describe_value(name)}")
         values = (*bound.args, *bound.kwargs.values())
-        if any(isinstance(v, set | frozenset) and v and str(v) in name for v in values):
+        sets = [value for value in values if isinstance(value, set | frozenset)]
+        if any(value and str(value) in name for value in sets):
             raise TypeError(
                 f"{self._subject} returned a lock name that contains a set. The order of a set "
                 "differs between processes, so each process would use a different lock name. "

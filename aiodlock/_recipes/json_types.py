@@ -24,7 +24,9 @@ def validate_json_return_type(function: Callable[..., Any]) -> None:
     with contextlib.suppress(TypeError, ValueError):
         namespace.update(inspect.getclosurevars(original).nonlocals)
     hint = get_signature(function).return_annotation
-    for unsupported in _find_non_json_types(hint, _JSON_TYPES, namespace, []):
+    non_json_types = _find_non_json_types(hint, _JSON_TYPES, namespace, [])
+    unsupported = next(non_json_types, None)
+    if unsupported is not None:
         raise TypeError(
             f"The return type of {getattr(function, '__name__', 'the function')}() uses "
             f"{unsupported}, which once() cannot restore from JSON. Pass the 'dumps' and 'loads' "
@@ -62,9 +64,11 @@ def _find_non_json_types(
 
 def _get_inner_types(hint: Any, namespace: dict[str, Any]) -> list[Any] | None:
     """Return the types that `hint` wraps (such as a union's members), or None for a plain class."""
-    origin, parts = get_origin(hint) or hint, list(get_args(hint))
+    origin = get_origin(hint) or hint
+    parts = list(get_args(hint))
     if isinstance(hint, str | ForwardRef):
-        parts = [eval(hint if isinstance(hint, str) else hint.__forward_arg__, namespace)]
+        source = hint if isinstance(hint, str) else hint.__forward_arg__
+        parts = [eval(source, namespace)]
     elif origin is Annotated:
         parts = parts[:1]
     elif origin is Literal:

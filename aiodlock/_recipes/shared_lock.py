@@ -59,13 +59,18 @@ class SharedLockPolicy(LockPolicy):
         waits_indefinitely: bool,
     ) -> None:
         owner = get_current_owner()
+        if owner is None:
+            return
         controllers = [
             controller
             for controller in controllers
-            if controller.owner is owner is not None and controller.is_held_indefinitely
+            if controller.owner is owner and controller.is_held_indefinitely
         ]
+        if not controllers:
+            return
         owner_tokens = [acquisition.token, *(controller.token for controller in controllers)]
-        if not controllers or len(controllers) < min(map(tokens.parse_permits, owner_tokens)):
+        permits = min(map(tokens.parse_permits, owner_tokens))
+        if len(controllers) < permits:
             return
         access = controllers[0].access
         hint = _SELF_DEADLOCK_HINTS.get(

@@ -31,14 +31,17 @@ def validate_async_function(
     The function must accept `argument_count` positional arguments, plus the keyword arguments in
     `keywords`. `caller_name` and `arguments_description` are used only in the error message.
     """
-    if not any(map(inspect.iscoroutinefunction, (function, type(function).__call__))):
+    candidates = (function, type(function).__call__)
+    if not any(inspect.iscoroutinefunction(candidate) for candidate in candidates):
         raise TypeError(
             f"{caller_name} requires an async function that accepts {arguments_description}; "
             f"got {describe_value(function)}. To run blocking code, call "
             "`await aiodlock.run_in_thread(...)` from an async function."
         )
+    args = [None] * argument_count
+    kwargs = dict.fromkeys(keywords)
     try:
-        get_signature(function).bind(*[None] * argument_count, **dict.fromkeys(keywords))
+        get_signature(function).bind(*args, **kwargs)
     except TypeError as error:
         raise TypeError(
             f"{caller_name} requires a function that accepts {arguments_description}; "
@@ -60,12 +63,16 @@ def adapt_to_take_lease(
         TypeError: `function` is not async, or its signature does not accept these arguments.
     """
     style = _find_lease_style(function, leading_count) if callable(function) else None
-    count = leading_count + (style == "positional")
+    count = leading_count
+    if style == "positional":
+        count += 1
     keywords = ["lease"] if style == "keyword" else []
     validate_async_function(function, caller_name, arguments_description, count, *keywords)
 
     async def call(*arguments: object) -> object:
-        return await function(*arguments[:count], **dict.fromkeys(keywords, arguments[-1]))
+        if style == "keyword":
+            return await function(*arguments[:count], lease=arguments[-1])
+        return await function(*arguments[:count])
 
     return call
 

@@ -88,7 +88,8 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
             future.cancel()
             raise
         await wait_shielded(future, timeout=math.inf)
-        if (error := future.exception()) is not None and not isinstance(error, LeaseLostError):
+        error = future.exception()
+        if error is not None and not isinstance(error, LeaseLostError):
             _log.error(
                 "The function passed to run_in_thread() failed after its caller was cancelled: %s",
                 error,

@@ -107,11 +107,9 @@ class TickRecords:
                     acquisition, timeout=self._timeout, cooldown_until=clock.now() + ttl_s
                 )
         if not isinstance(response, Granted):
-            raise TransientError(
-                describe_grace_period(response)
-                if response.is_grace_period
-                else f"another instance is writing {name!r}"
-            )
+            if response.is_grace_period:
+                raise TransientError(describe_grace_period(response))
+            raise TransientError(f"another instance is writing {name!r}")
         # The record is stored as a cooldown on the lock, and the release above starts that
         # cooldown. So if the release found no lock, the record was not written. The exception is a
         # release that was retried: assume that its first attempt succeeded but the reply was lost.
@@ -129,7 +127,9 @@ class TickRecords:
         # With Redlock, read the record from every node that responded. A majority is not needed:
         # a run is recorded only after it has succeeded, so a record on any node proves that it did.
         votes = [vote for vote in snapshot.votes.values() if isinstance(vote, LockSnapshot)]
-        values = {holder.value for vote in votes or [snapshot] for holder in vote.holders}
+        if not votes:
+            votes = [snapshot]
+        values = {holder.value for vote in votes for holder in vote.holders}
         ticks = [tick for tick in map(tokens.parse_tick, values) if tick is not None]
         if snapshot.foreign_type or len(ticks) != len(values):
             raise make_wrong_type_error(name)

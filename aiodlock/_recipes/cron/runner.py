@@ -56,15 +56,16 @@ class _Takeover:
     def __init__(self, schedule: CronSchedule, misfire_grace: float) -> None:
         self._schedule = schedule
         self._misfire_grace = misfire_grace
-        self._start_by = self._take_over_by = self._next_tick = -math.inf
+        self._start_by = -math.inf
+        self._take_over_by = -math.inf
+        self._next_tick = -math.inf
 
     def begin_wait(self) -> None:
         """Note which run the instance is about to wait for, if it is in time for one."""
         now = time.time()
         tick = self._schedule.find_due(now - self._misfire_grace, now, self._misfire_grace).to_run
-        self._start_by = self._take_over_by = (
-            -math.inf if tick is None else tick + self._misfire_grace
-        )
+        self._start_by = -math.inf if tick is None else tick + self._misfire_grace
+        self._take_over_by = self._start_by
         self._next_tick = self._schedule.find_next(now)
 
     def on_refused(self, refused: Refused) -> None:
@@ -102,9 +103,10 @@ class CronRunner:
         self._job = job
         self._schedule = CronSchedule(cron, timezone)
         self._records = TickRecords(job.lock.name, job.request_timeout)
-        misfire_grace = (
-            _DEFAULT_MISFIRE_GRACE_S if misfire_grace is None else to_seconds(misfire_grace)
-        )
+        if misfire_grace is None:
+            misfire_grace = _DEFAULT_MISFIRE_GRACE_S
+        else:
+            misfire_grace = to_seconds(misfire_grace)
         self._misfire_grace = validate_seconds(
             "misfire_grace", misfire_grace, minimum=1, maximum=366 * _DAY_S
         )
@@ -184,7 +186,8 @@ class CronRunner:
             # This is a new scheduled run, so reset the retry backoff. A run is retried for at most
             # `misfire_grace` seconds, and a long backoff left over from earlier runs could exceed
             # that.
-            self._current_tick, self._next_tick = tick, self._schedule.find_next(tick)
+            self._next_tick = self._schedule.find_next(tick)
+            self._current_tick = tick
             self._job.backoff.reset()
         overdue_after = self._find_start_deadline(int(self._next_tick)) - time.time()
         outcome = await self._job.run_work(
@@ -200,7 +203,8 @@ class CronRunner:
                 retry_delay = min(_FAILURE_NOTICE_S, self._next_tick - time.time())
             self._job.delay_next_run(lease, clock.now() + retry_delay)
         if outcome.status == "succeeded":
-            self._handled_until = self._unrecorded_tick = tick
+            self._handled_until = tick
+            self._unrecorded_tick = tick
             if outcome.cancelled is None:
                 await self._record_with_retries(lease)
             else:
@@ -221,7 +225,8 @@ class CronRunner:
         # on the server, so that this instance does not repeat another instance's run. On the first
         # read, it may also move backward, so that the search finds and logs the runs that were
         # missed while the service was down.
-        if recorded > (self._handled_until if self._has_read_records else -math.inf):
+        lower_bound = self._handled_until if self._has_read_records else -math.inf
+        if recorded > lower_bound:
             self._handled_until = recorded
         if not self._has_read_records and self._may_record_expire_too_soon(recorded):
             self._unrecorded_tick = int(recorded)
@@ -230,8 +235,9 @@ class CronRunner:
         misfire_grace = math.inf if self._takeover.is_allowed(now) else self._misfire_grace
         due = self._schedule.find_due(self._handled_until, now, misfire_grace)
         if due.skipped is not None:
-            self._log_skipped(*due.skipped)
-            self._handled_until = due.skipped[1]
+            first_skipped, last_skipped = due.skipped
+            self._log_skipped(first_skipped, last_skipped)
+            self._handled_until = last_skipped
         return due.to_run
 
     def _may_record_expire_too_soon(self, recorded: float) -> bool:
@@ -250,13 +256,18 @@ class CronRunner:
         return recorded + _RECORD_RETENTION_S < tick + self._misfire_grace + MAX_CLOCK_SKEW_S
 
     def _log_skipped(self, first: int, last: int) -> None:
-        start, end = (self._schedule.to_datetime(tick).isoformat() for tick in (first, last))
+        start = self._schedule.to_datetime(first).isoformat()
+        end = self._schedule.to_datetime(last).isoformat()
+        if first == last:
+            runs = f"the run due at {start}"
+        else:
+            runs = f"the runs due from {start} to {end}"
         _log.warning(
             "Job %r skipped %s, because it is now too late to catch up. A missed or failed run is "
             "skipped if it is more than %g s late or if the next run is already due. To change the "
             "time limit, set the 'misfire_grace' option.",
             self._job.lock.name,
-            f"the run due at {start}" if first == last else f"the runs due from {start} to {end}",
+            runs,
             self._misfire_grace,
             extra={"lock_name": self._job.lock.name},
         )

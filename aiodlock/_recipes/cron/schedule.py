@@ -11,7 +11,7 @@ import bisect
 import heapq
 import itertools
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo
@@ -55,7 +55,8 @@ class CronSchedule:
         # Follow Debian's cron when daylight saving time starts or ends. If the minute or hour field
         # starts with "*", the job runs whenever the local clock matches, even in a repeated hour.
         # Otherwise, each scheduled run happens once, even if its local time is skipped or repeated.
-        self._is_wildcard = any(field[0] == "*" for field in self._minute_expression.split()[:2])
+        minute_and_hour = self._minute_expression.split()[:2]
+        self._is_wildcard = any(field.startswith("*") for field in minute_and_hour)
 
     def to_datetime(self, tick: int) -> datetime:
         """Convert the POSIX timestamp `tick` to a datetime in the schedule's time zone."""
@@ -67,11 +68,14 @@ class CronSchedule:
         # `after`. The search below would skip that minute because it has already begun, so start
         # the search one minute before `after`.
         start = self.to_datetime(math.floor(after) - 60)
-        minutes = (
-            heapq.merge(*(self._match_local_times(start, fold) for fold in (0, 1)))
-            if self._is_wildcard
-            else (int(minute.timestamp()) for minute in CronSim(self._minute_expression, start))
-        )
+        minutes: Iterable[int]
+        if self._is_wildcard:
+            minutes = heapq.merge(
+                self._match_local_times(start, fold=0), self._match_local_times(start, fold=1)
+            )
+        else:
+            matches = CronSim(self._minute_expression, start)
+            minutes = (int(match.timestamp()) for match in matches)
         ticks = (minute + second for minute in minutes for second in self._seconds)
         # The search starts a minute early, so its first results may be at or before `after`. When
         # daylight saving time ends and an hour repeats, they may be up to an hour before `after`.
