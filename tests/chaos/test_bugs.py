@@ -79,8 +79,8 @@ BUGS = {
     "Redis: an extension does not reach the key": DeliberateBug(
         SourceMutation(
             "aiodlock/_backends/redis/lua/extend.lua",
-            "1, extend_ttl(lock_key, ttl_ms, ttl_str)",
-            "1, ttl_ms",
+            "= extend_ttl(lock_key, ttl_ms, ttl_str)",
+            "= ttl_ms",
         ),
         "persistent",
         "reset connections",

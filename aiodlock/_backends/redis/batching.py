@@ -34,7 +34,8 @@ class ExtendCall(ScriptCall):
 
     def __init__(self, leases: Sequence[LeaseRef[AcquisitionState]], ttl_ms: int) -> None:
         self._states = [lease.acquisition.get_backend_state() for lease in leases]
-        self.name, self.key = leases[0].acquisition.name, self._states[0].keys.lock
+        self.name = leases[0].acquisition.name
+        self.key = self._states[0].keys.lock
         self._leases = leases
         self._ttl_ms = ttl_ms
         # The indexes of the leases that were sent on each connection, by connection ID.
@@ -56,10 +57,11 @@ class ExtendCall(ScriptCall):
         ]
 
     def encode_args(self, connection_id: int) -> tuple[int, bytes]:
-        indexes = self._sent_indexes[connection_id] = self.pending_indexes
-        leases = [self._leases[index] for index in indexes]
+        indexes = self.pending_indexes
+        self._sent_indexes[connection_id] = indexes
+        values = [self._leases[index].value for index in indexes]
         keys = [self._states[index].keys.lock for index in indexes]
-        args = (str(len(keys)), *keys, str(self._ttl_ms), *(lease.value for lease in leases))
+        args = (str(len(keys)), *keys, str(self._ttl_ms), *values)
         return len(args), pack_args(*args)
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
@@ -154,4 +156,8 @@ class ExtendBatcher:
             reply = await self._executor.execute(build_shared_extend_call(lease, ttl_ms), timeout)
         except (LockError, TransientError) as error:
             return error
-        return (1, reply[1]) if reply[0] else (0, None)
+        is_owned = reply[0]
+        if not is_owned:
+            return 0, None
+        remaining_ms = reply[1]
+        return 1, remaining_ms

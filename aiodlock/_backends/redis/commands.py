@@ -57,7 +57,8 @@ CLEANUP_INCOMPLETE: Final = -2
 # count, four keys and four script arguments. A request for a shared lock has one more key.
 _BASE_ARG_COUNT: Final = 1 + 4 + 4
 _REFUSAL_TYPES: Final = (int, bytes, int, int, int)
-_PACKED_FLAGS: Final = {False: pack_bulk("0"), True: pack_bulk("1")}
+_TOMBSTONE_FLAG: Final = pack_bulk("1")
+_NO_TOMBSTONE_FLAG: Final = pack_bulk("0")
 READ_FLAG: Final = pack_bulk("r")
 
 
@@ -127,7 +128,8 @@ class ClientContext:
     def get_keys(self, name: str) -> LockKeys:
         # Pass `is_shared` positionally, as the other callers do. `lru_cache` would store a separate
         # entry for a call that passes it by keyword.
-        return _pack_keys(self._prefix, name, False, self._plain_keys)[0]
+        keys, _ = _pack_keys(self._prefix, name, False, self._plain_keys)
+        return keys
 
     def get_or_create_state(self, acquisition: Acquisition[AcquisitionState]) -> AcquisitionState:
         """Return the state of `acquisition`, creating it on first use."""
@@ -136,9 +138,8 @@ class ClientContext:
             keys, packed = _pack_keys(
                 self._prefix, acquisition.name, acquisition.is_shared, self._plain_keys
             )
-            state = acquisition.backend_state = AcquisitionState(
-                keys, packed + pack_bulk(acquisition.token)
-            )
+            state = AcquisitionState(keys, packed + pack_bulk(acquisition.token))
+            acquisition.backend_state = state
         return state
 
 
@@ -161,10 +162,12 @@ class AcquireCall(ScriptCall):
         ttl_ms: int,
         waiter_ttl_ms: int,
     ) -> None:
-        self._state = state = context.get_or_create_state(acquisition)
+        state = context.get_or_create_state(acquisition)
+        self._state = state
         if acquisition.is_shared:
             self.script = SHARED_ACQUIRE
-        self.name, self.key = acquisition.name, state.keys.lock
+        self.name = acquisition.name
+        self.key = state.keys.lock
         self._packed_args = (
             state.packed_args + _pack_ttls(ttl_ms, waiter_ttl_ms) + context.packed_channel_prefix
         )
@@ -183,7 +186,9 @@ class AcquireCall(ScriptCall):
         return f"{self._state.keys.base}:probe"
 
     def encode_args(self, connection_id: int) -> tuple[int, bytes]:
-        count = _BASE_ARG_COUNT + self._acquisition.is_shared
+        count = _BASE_ARG_COUNT
+        if self._acquisition.is_shared:
+            count += 1
         # With Redlock, a request to a slow node can still be unsent after the other nodes have
         # granted the write lock. If the caller has downgraded the lock in the meantime, ask this
         # node for a read lock instead.
@@ -201,7 +206,8 @@ class AcquireCall(ScriptCall):
 
     def on_sent(self, connection_id: int) -> None:
         self._state.pending_connection_ids.append(connection_id)
-        self._acquisition.was_sent = self._acquisition.needs_release = True
+        self._acquisition.was_sent = True
+        self._acquisition.needs_release = True
         # Measure the lease's TTL from the first time that the request was sent. Even if there are
         # retries, the first request may be the one that acquired the lock.
         if not self.sent_at:
@@ -210,13 +216,17 @@ class AcquireCall(ScriptCall):
     def on_reply(self, connection_id: int, reply: Any) -> None:
         self._state.pending_connection_ids.remove(connection_id)
         if isinstance(reply, list) and reply[0] == 0:
-            self._context.on_holder_seen(decode_text(reply[1]))
+            current_value = decode_text(reply[1])
+            self._context.on_holder_seen(current_value)
 
     def parse_reply(self, reply: list[Any]) -> Granted | Refused:
-        if reply[0] == 1:
-            value = tokens.format_lock_value(self._acquisition.token, reply[1])
-            return Granted(value, reply[1], clock.compute_deadline(self.sent_at, self._ttl_ms))
-        if reply[0] == -1:
+        status = reply[0]
+        if status == 1:
+            fencing_token = reply[1]
+            value = tokens.format_lock_value(self._acquisition.token, fencing_token)
+            deadline = clock.compute_deadline(self.sent_at, self._ttl_ms)
+            return Granted(value, fencing_token, deadline)
+        if status == -1:
             raise AssertionError(
                 f"The server rejected the request to acquire lock {self.name!r}, because the "
                 "client had already released or abandoned that acquisition"
@@ -238,17 +248,27 @@ class ReleaseCall(ScriptCall):
 
     def __init__(self, acquisition: Acquisition[AcquisitionState], context: ClientContext) -> None:
         self._state = acquisition.backend_state or context.get_or_create_state(acquisition)
-        self.name, self.key = acquisition.name, self._state.keys.lock
+        self.name = acquisition.name
+        self.key = self._state.keys.lock
         self.acquisition = acquisition
         self._context = context
 
     def encode_args(self, connection_id: int) -> tuple[int, bytes]:
-        tombstone_flag = _PACKED_FLAGS[self._state.needs_tombstone(connection_id)]
+        if self._state.needs_tombstone(connection_id):
+            tombstone_flag = _TOMBSTONE_FLAG
+        else:
+            tombstone_flag = _NO_TOMBSTONE_FLAG
         packed = self._state.packed_args + tombstone_flag + self._context.packed_identity
-        return _BASE_ARG_COUNT + self.acquisition.is_shared, packed
+        count = _BASE_ARG_COUNT
+        if self.acquisition.is_shared:
+            count += 1
+        return count, packed
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
-        return len(reply) == 2 and type(reply[0]) is int and type(reply[1]) in (NoneType, bytes)
+        if len(reply) != 2:
+            return False
+        status, current_value = reply
+        return type(status) is int and type(current_value) in (NoneType, bytes)
 
     def to_single_key_call(self) -> ScriptCall | None:
         return SimpleScriptCall(DISCARD, self.name, [self.key], self.acquisition.token)
@@ -263,12 +283,18 @@ class ReleaseCall(ScriptCall):
         self._state.release_count += 1
 
     def on_reply(self, connection_id: int, reply: Any) -> None:
-        if isinstance(reply, list) and reply[1] is not None:
-            self._context.on_release(reply[0], decode_text(reply[1]))
+        if not isinstance(reply, list):
+            return
+        status, current_value = reply
+        if current_value is not None:
+            self._context.on_release(status, decode_text(current_value))
 
     def parse_reply(self, reply: list[Any]) -> ReleaseResult:
-        current_value = None if reply[0] == 2 else decode_optional_text(reply[1])
-        return ReleaseResult(reply[0] == 1, current_value, self._state.release_count > 1)
+        status = reply[0]
+        was_free = status == 2
+        current_value = None if was_free else decode_optional_text(reply[1])
+        was_retried = self._state.release_count > 1
+        return ReleaseResult(status == 1, current_value, was_retried)
 
 
 class SharedReleaseCall(ReleaseCall):
@@ -291,7 +317,9 @@ class SharedReleaseCall(ReleaseCall):
         The result's `value` is always None, because a read-write lock or semaphore has no single
         holder to report.
         """
-        return ReleaseResult(reply[0] == 1, None, self._state.release_count > 1)
+        status = reply[0]
+        was_retried = self._state.release_count > 1
+        return ReleaseResult(status == 1, None, was_retried)
 
 
 class ReleaseWithCooldownCall(ReleaseCall):
@@ -385,7 +413,8 @@ class DowngradeCall(ScriptCall):
 
     def __init__(self, acquisition: Acquisition[AcquisitionState], context: ClientContext) -> None:
         state = context.get_or_create_state(acquisition)
-        self.name, self.key = acquisition.name, state.keys.lock
+        self.name = acquisition.name
+        self.key = state.keys.lock
         self._packed_args = state.packed_args + READ_FLAG + context.packed_identity
         self._context = context
 
@@ -406,7 +435,10 @@ class _SharedHolderCall(SimpleScriptCall):
     """
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
-        return reply == [0] or (len(reply) == 2 and reply[0] == 1 and type(reply[1]) is int)
+        if len(reply) == 2:
+            status, remaining_ms = reply
+            return status == 1 and type(remaining_ms) is int
+        return reply == [0]
 
 
 def build_shared_extend_call(lease: LeaseRef[AcquisitionState], ttl_ms: int) -> ScriptCall:
@@ -415,7 +447,8 @@ def build_shared_extend_call(lease: LeaseRef[AcquisitionState], ttl_ms: int) -> 
     These calls are not batched, because several shared leases rarely need to be extended at the
     same time.
     """
-    name, keys = lease.acquisition.name, lease.acquisition.get_backend_state().keys
+    name = lease.acquisition.name
+    keys = lease.acquisition.get_backend_state().keys
     args = lease.acquisition.token, str(ttl_ms), str(tokens.parse_fencing_token(lease.value))
     return _SharedHolderCall(SHARED_EXTEND, name, [keys.lock, keys.grants], *args)
 
@@ -428,12 +461,13 @@ def build_confirm_call(
     If a write lease has been downgraded to a read lease, the call also marks the holder as a
     reader.
     """
-    name, keys = acquisition.name, acquisition.get_backend_state().keys
+    name = acquisition.name
+    keys = acquisition.get_backend_state().keys
     args = acquisition.token, str(ttl_ms), str(fencing_token)
     if not acquisition.is_shared:
         return SimpleScriptCall(CONFIRM, name, [keys.lock, keys.fence], *args)
     shared_keys = [keys.lock, keys.fence, keys.grants]
-    read_flag = str(int(acquisition.is_downgraded))
+    read_flag = "1" if acquisition.is_downgraded else "0"
     return _SharedHolderCall(SHARED_CONFIRM, name, shared_keys, *args, read_flag)
 
 
@@ -466,7 +500,8 @@ class GetResultOrAcquireCall(AcquireCall):
     script = RUN_ONCE
 
     def encode_args(self, connection_id: int) -> tuple[int, bytes]:
-        keys, trailing_args = self._state.keys, self._packed_args[len(self._state.packed_args) :]
+        keys = self._state.keys
+        trailing_args = self._packed_args[len(self._state.packed_args) :]
         packed_keys = pack_args("5", *keys, keys.result, self._acquisition.token)
         return _BASE_ARG_COUNT + 1, packed_keys + trailing_args
 
@@ -491,7 +526,8 @@ ACQUIRE_CALLS: Final[dict[type[Acquisition], Callable[..., AcquireCall]]] = {
 
 def build_hand_over_call(lease: LeaseRef[AcquisitionState], ticket: str, ttl_ms: int) -> ScriptCall:
     """Build the call that reserves a held lock for the process that presents `ticket`."""
-    name, keys = lease.acquisition.name, lease.acquisition.get_backend_state().keys
+    name = lease.acquisition.name
+    keys = lease.acquisition.get_backend_state().keys
     return SimpleScriptCall(HAND_OVER, name, [keys.lock], lease.value, ticket, str(ttl_ms))
 
 
@@ -499,7 +535,8 @@ def build_store_result_call(
     lease: LeaseRef[AcquisitionState], result: OnceResult, channel_prefix: str
 ) -> ScriptCall:
     """Build the call that caches a result and releases the lease."""
-    name, keys = lease.acquisition.name, lease.acquisition.get_backend_state().keys
+    name = lease.acquisition.name
+    keys = lease.acquisition.get_backend_state().keys
     args = lease.value, result.text, str(result.ttl_ms)
     return SimpleScriptCall(
         STORE_RESULT, name, [keys.lock, keys.queue, keys.result], *args, channel_prefix

@@ -20,11 +20,11 @@ REDIS_PY_CONNECT_TIMEOUT_S: Final = _CLIENT_PARAMETERS["socket_connect_timeout"]
 
 # These client options stop redis-py from sending CLIENT SETINFO, which saves a request on each new
 # connection.
-NO_DRIVER_INFO_OPTIONS: Final[dict[str, Any]] = (
-    {"driver_info": None}
-    if "driver_info" in _CLIENT_PARAMETERS
-    else {"lib_name": None, "lib_version": None}  # Before redis-py 7.2.
-)
+NO_DRIVER_INFO_OPTIONS: dict[str, Any]
+if "driver_info" in _CLIENT_PARAMETERS:
+    NO_DRIVER_INFO_OPTIONS = {"driver_info": None}
+else:  # Before redis-py 7.2.
+    NO_DRIVER_INFO_OPTIONS = {"lib_name": None, "lib_version": None}
 
 # Async and streaming credential providers require redis-py 5.3 or later.
 HAS_ASYNC_CREDENTIALS: Final = hasattr(CredentialProvider, "get_credentials_async")
@@ -36,8 +36,13 @@ _GET_CONNECTION_ARGS: Final = ("_",) if redis.__version__.startswith("5.2.") els
 # These options tie a connection to its pool, or are not meant for a connection at all. The option
 # `connection_pool` is kept, because Sentinel's connection classes require it.
 _POOL_OPTION_PREFIXES: Final = (
-    *("maint", "orig_", "oss_cluster_maint_", "himport_registry"),
-    *("connection_class", "max_connections", "response_callbacks"),
+    "maint",
+    "orig_",
+    "oss_cluster_maint_",
+    "himport_registry",
+    "connection_class",
+    "max_connections",
+    "response_callbacks",
 )
 
 # aiodlock depends on these undocumented parts of redis-py, which a minor release could remove.
@@ -59,7 +64,10 @@ FENCE_INTERNALS: Final = (
 POOL_ATTRIBUTES: Final = ("connection_class", "connection_kwargs")
 SENTINEL_POOL_ATTRIBUTES: Final = (
     *POOL_ATTRIBUTES,
-    *("is_master", "master_address", "service_name", "sentinel_manager.sentinels"),
+    "is_master",
+    "master_address",
+    "service_name",
+    "sentinel_manager.sentinels",
 )
 CLUSTER_ATTRIBUTES: Final = ("connection_kwargs", "startup_nodes", "nodes_manager")
 
@@ -87,9 +95,12 @@ def check_client_internals(client: Redis | RedisCluster) -> None:
     names: tuple[str, ...]
     owner: object
     if isinstance(client, RedisCluster):
-        owner, names, oldest = client, CLUSTER_ATTRIBUTES, "7.4"
+        owner = client
+        names = CLUSTER_ATTRIBUTES
+        oldest = "7.4"
     else:
-        owner, oldest = client.connection_pool, "5.2"
+        owner = client.connection_pool
+        oldest = "5.2"
         is_sentinel = isinstance(owner, SentinelConnectionPool)
         names = SENTINEL_POOL_ATTRIBUTES if is_sentinel else POOL_ATTRIBUTES
     for name in names:
@@ -114,7 +125,8 @@ def check_cluster_support() -> None:
         RuntimeError: redis-py is too old, or lacks an undocumented attribute that aiodlock uses.
     """
     # Cluster support is not tested with older versions.
-    if tuple(map(int, redis.__version__.split(".")[:2])) < (7, 4):
+    version = tuple(map(int, redis.__version__.split(".")[:2]))
+    if version < (7, 4):
         raise RuntimeError(
             f"Redis Cluster requires redis-py 7.4 or newer, found {redis.__version__}. "
             'Upgrade it: pip install "redis>=7.4,<9"'

@@ -89,9 +89,8 @@ class RedisFactory(_BaseRedisFactory):
         # redis-py fills in a default connect timeout, so we cannot tell whether the user chose that
         # value. Treat the default value as "not set", unless the URL specifies it.
         is_in_url = url is not None and self.connect_timeout_option in url.options
-        self.connect_timeout = (
-            timeout if is_in_url or timeout != REDIS_PY_CONNECT_TIMEOUT_S else None
-        )
+        is_set = is_in_url or timeout != REDIS_PY_CONNECT_TIMEOUT_S
+        self.connect_timeout = timeout if is_set else None
 
     def use_credentials(self, credentials: Credentials) -> None:
         if self._url is None:  # The client was supplied by the user, or uses fakeredis.
@@ -160,15 +159,23 @@ class RedisFactory(_BaseRedisFactory):
         With Sentinel and `failover_grace`, the router uses a server only while a majority of the
         Sentinels agree that it is the primary.
         """
-        timeouts = request_timeout, resolve_connect_timeout(self.connect_timeout, request_timeout)
+        connect_timeout = resolve_connect_timeout(self.connect_timeout, request_timeout)
         if isinstance(self.redis, RedisCluster):
-            return ClusterRouter(self.redis, on_lost, *timeouts)
+            return ClusterRouter(self.redis, on_lost, request_timeout, connect_timeout)
         pool = self.redis.connection_pool
         if uses_sentinel(self.redis):
             monitor = MajorityMonitor if self._has_grace_periods else SentinelMonitor
-            return SentinelRouter(cast(SentinelConnectionPool, pool), monitor, on_lost, *timeouts)
+            return SentinelRouter(
+                cast(SentinelConnectionPool, pool),
+                monitor,
+                on_lost,
+                request_timeout,
+                connect_timeout,
+            )
         source = Connector(pool).open
-        return PrimaryRouter(source, on_lost, *timeouts, uses_tls=has_tls_enabled(pool))
+        return PrimaryRouter(
+            source, on_lost, request_timeout, connect_timeout, uses_tls=has_tls_enabled(pool)
+        )
 
     def copy_for_stall_guard(self) -> RedisFactory | None:
         if self._url is None:  # The client uses an in-process fakeredis server.
@@ -185,7 +192,8 @@ class RedisFactory(_BaseRedisFactory):
 
     def detach_inherited_resources(self) -> object:
         # The connections of a client that the user supplied belong to the parent process.
-        parent_client, self._closes_supplied_client = self.redis, False
+        parent_client = self.redis
+        self._closes_supplied_client = False
         self.recreate_resources()
         return parent_client
 
@@ -216,7 +224,8 @@ class QuorumFactory(_BaseRedisFactory):
     def __init__(self, node_factories: list[RedisFactory], *, fencing: bool) -> None:
         self._node_factories = node_factories
         self._fencing = fencing
-        self.connect_timeout = max(each.connect_timeout or 0 for each in node_factories) or None
+        longest_timeout = max(each.connect_timeout or 0 for each in node_factories)
+        self.connect_timeout = longest_timeout or None
 
     def use_credentials(self, credentials: Credentials) -> None:
         for factory in self._node_factories:
@@ -301,10 +310,7 @@ def create_quorum_node_factories(nodes: object) -> list[RedisFactory]:
         raise TypeError(f"{usage}. Pass a list of clients or URLs, not {type(nodes).__qualname__}")
     if len(nodes) < 3:
         raise ValueError(f"{usage}, got {len(nodes)}")
-    factories = [
-        RedisFactory(node) if hasattr(node, "execute_command") else from_url(normalize_url(node))
-        for node in nodes
-    ]
+    factories = [_create_node_factory(node) for node in nodes]
     if any(isinstance(factory.redis, RedisCluster) for factory in factories):
         raise ValueError(
             f"{usage}, but one of the nodes is a Redis Cluster. A cluster can lose locks during a "
@@ -321,6 +327,12 @@ def create_quorum_node_factories(nodes: object) -> list[RedisFactory]:
             stacklevel=3,
         )
     return factories
+
+
+def _create_node_factory(node: Any) -> RedisFactory:
+    if hasattr(node, "execute_command"):
+        return RedisFactory(node)
+    return from_url(normalize_url(node))
 
 
 @functools.cache

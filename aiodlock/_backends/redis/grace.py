@@ -124,7 +124,8 @@ class _RestoreCall(SimpleScriptCall):
     can_hedge = False
 
     def __init__(self, acquisition: Acquisition[AcquisitionState], *args: str) -> None:
-        self._state = state = acquisition.get_backend_state()
+        state = acquisition.get_backend_state()
+        self._state = state
         keys = [*state.keys, build_revoked_key(state.keys, acquisition.token)]
         super().__init__(RESTORE, acquisition.name, keys, acquisition.token, *args)
         self._release_count = state.release_count
@@ -258,7 +259,8 @@ class GraceBackend(RedisBackend):
             self._restore_and_extend(leases[index], results[index], ttl_ms, deadline)
             for index in missing
         )
-        for index, result in zip(missing, await asyncio.gather(*restorations), strict=True):
+        restored_results = await asyncio.gather(*restorations)
+        for index, result in zip(missing, restored_results, strict=True):
             results[index] = result
         for lease, result in zip(leases, results, strict=True):
             state = lease.acquisition.get_backend_state()
@@ -322,7 +324,9 @@ class GraceBackend(RedisBackend):
             was_valid = await self._write_lock(
                 acquisition, status, value, cooldown_until, min(lease.deadline, deadline)
             )
-        return result._replace(removed=True, value=None) if was_valid else result
+        if was_valid:
+            return result._replace(removed=True, value=None)
+        return result
 
     async def force_release(
         self, name: str, token: str, *, is_shared: bool, timeout: float
@@ -344,16 +348,19 @@ class GraceBackend(RedisBackend):
 
         If the server has lost the lease, restore the lease and send the request again.
         """
-        deadline, ticket_acquisition = clock.now() + timeout, lease.acquisition.handed_over
+        deadline = clock.now() + timeout
+        ticket_acquisition = lease.acquisition.handed_over
         state = lease.acquisition.get_backend_state()
         not_owned = await super()._execute_lease_ending_call(lease, call, timeout)
-        if not_owned is not None and await self._restore(
-            lease, deadline, is_wanted=lambda: state.lease is not None
-        ):
-            lease.acquisition.handed_over = ticket_acquisition
-            not_owned = await super()._execute_lease_ending_call(
-                lease, call, deadline - clock.now()
+        if not_owned is not None:
+            is_restored = await self._restore(
+                lease, deadline, is_wanted=lambda: state.lease is not None
             )
+            if is_restored:
+                lease.acquisition.handed_over = ticket_acquisition
+                not_owned = await super()._execute_lease_ending_call(
+                    lease, call, deadline - clock.now()
+                )
         state.lease = None
         return not_owned
 
@@ -393,7 +400,8 @@ class GraceBackend(RedisBackend):
     ) -> _Status:
         key = build_revoked_key(self._context.get_keys(acquisition.name), acquisition.token)
         call = SimpleScriptCall(STATUS, acquisition.name, [key])
-        return _Status(*await self._executor.execute(call, timeout, retry=retry))
+        reply = await self._executor.execute(call, timeout, retry=retry)
+        return _Status(*reply)
 
     async def _write_lock(
         self,
@@ -417,7 +425,8 @@ class GraceBackend(RedisBackend):
         timeout = min(deadline - now, _MAX_RESTORE_DELAY_S)
         # The server's clock may run at a different rate, so shorten the timeout by the same safety
         # margin that is used for lease TTLs.
-        valid_ms = math.floor(clock.compute_deadline(0, math.floor(timeout * 1000)) * 1000)
+        timeout_ms = math.floor(timeout * 1000)
+        valid_ms = math.floor(clock.compute_deadline(0, timeout_ms) * 1000)
         call = _RestoreCall(
             acquisition,
             value,
@@ -425,7 +434,8 @@ class GraceBackend(RedisBackend):
             decode_text(status.marker),
             str(status.server_time_ms + valid_ms),
         )
-        outcome = (await self._executor.execute(call, timeout))[0]
+        reply = await self._executor.execute(call, timeout)
+        outcome = reply[0]
         if outcome == _OUT_OF_DATE:
             raise TransientError(
                 "the lease was not restored, because the request reached the server too late "

@@ -45,9 +45,8 @@ class InspectCall(SimpleScriptCall):
     """Reads a lock's holders and waiter count, and optionally the individual waiters."""
 
     def __init__(self, name: str, keys: LockKeys, *, include_waiters: bool = False) -> None:
-        super().__init__(
-            INSPECT, name, [*keys, keys.grants, keys.result], str(int(include_waiters))
-        )
+        waiters_flag = "1" if include_waiters else "0"
+        super().__init__(INSPECT, name, [*keys, keys.grants, keys.result], waiters_flag)
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
         # A faulty proxy can deliver the reply from another script, which may happen to have a valid
@@ -60,15 +59,18 @@ class InspectCall(SimpleScriptCall):
         result_token, result_ttl_ms = reply[5:_HEADER_LENGTH]
         items = iter(reply[_HEADER_LENGTH:])
         triples = list(zip(items, items, items, strict=True))
+        holders = tuple(_parse_holder(now_us, *triple) for triple in triples[:listed_holders])
+        queue = tuple(_parse_waiter(now_us, *triple) for triple in triples[listed_holders:])
+        result = None
+        if result_token is not None:
+            result = ResultRecord(int(result_token), result_ttl_ms / 1e3)
         return LockSnapshot(
-            holders=tuple(_parse_holder(now_us, *triple) for triple in triples[:listed_holders]),
+            holders=holders,
             holder_count=holder_count,
-            queue=tuple(_parse_waiter(now_us, *triple) for triple in triples[listed_holders:]),
+            queue=queue,
             waiters=waiters,
             foreign_type=decode_text(foreign_type) or None,
-            result=None
-            if result_token is None
-            else ResultRecord(int(result_token), result_ttl_ms / 1e3),
+            result=result,
         )
 
 
@@ -81,12 +83,12 @@ def _parse_holder(now_us: int, value: bytes, remaining_ms: int, is_downgraded: i
 def _parse_waiter(
     now_us: int, token: bytes, enqueued_us: int, expires_at_ms: bytes | None
 ) -> WaiterRecord:
-    ttl_left = (
-        _DEFAULT_WAITER_TTL_S
-        if expires_at_ms is None
-        else float(expires_at_ms) / 1e3 - now_us / 1e6
-    )
-    return WaiterRecord(decode_text(token), max(0.0, (now_us - enqueued_us) / 1e6), ttl_left)
+    if expires_at_ms is None:
+        ttl_left = _DEFAULT_WAITER_TTL_S
+    else:
+        ttl_left = float(expires_at_ms) / 1e3 - now_us / 1e6
+    waited_s = max(0.0, (now_us - enqueued_us) / 1e6)
+    return WaiterRecord(decode_text(token), waited_s, ttl_left)
 
 
 def merge_snapshots(
@@ -94,10 +96,12 @@ def merge_snapshots(
 ) -> LockSnapshot:
     """Combine the nodes' snapshots into the state that a majority agrees on."""
     snapshots = [vote for vote in votes.values() if isinstance(vote, LockSnapshot)]
-    majority, failed_count = len(votes) // 2 + 1, len(votes) - len(snapshots)
+    majority = len(votes) // 2 + 1
+    failed_count = len(votes) - len(snapshots)
     records_by_owner: dict[str, list[HolderRecord]] = {}
-    for record in (record for snapshot in snapshots for record in snapshot.holders):
-        records_by_owner.setdefault(record.owner_token, []).append(record)
+    for snapshot in snapshots:
+        for record in snapshot.holders:
+            records_by_owner.setdefault(record.owner_token, []).append(record)
     holders = [
         _merge_holder_records(records, majority, fencing=fencing)
         for records in records_by_owner.values()
@@ -105,16 +109,16 @@ def merge_snapshots(
     ]
     foreign_types = [snapshot.foreign_type for snapshot in snapshots if snapshot.foreign_type]
     max_votes = max([len(foreign_types), *map(len, records_by_owner.values())])
+    undecided = None
+    if max_votes < majority <= max_votes + failed_count:
+        statuses = {node: describe_node_status(vote) for node, vote in votes.items()}
+        undecided = NoMajorityError("undecided", statuses)
     return LockSnapshot(
         holders=tuple(sorted(holders, key=_ttl_sort_key)),
         holder_count=len(holders),
         foreign_type=foreign_types[0] if len(foreign_types) >= majority else None,
         votes=votes,
-        undecided=NoMajorityError(
-            "undecided", {node: describe_node_status(vote) for node, vote in votes.items()}
-        )
-        if max_votes < majority <= max_votes + failed_count
-        else None,
+        undecided=undecided,
     )
 
 
@@ -132,9 +136,11 @@ def _merge_holder_records(
     fencing_token, node_count = token_counts.most_common(1)[0]
     deciding_record = sorted(records, key=_ttl_sort_key, reverse=True)[majority - 1]
     is_reader = any(record.access == "read" for record in records)
-    return next(record for record in records if record.fencing_token == fencing_token)._replace(
+    is_token_agreed = fencing and node_count >= majority
+    base_record = next(record for record in records if record.fencing_token == fencing_token)
+    return base_record._replace(
         ttl_left=deciding_record.ttl_left,
-        fencing_token=fencing_token if fencing and node_count >= majority else None,
+        fencing_token=fencing_token if is_token_agreed else None,
         access="read" if is_reader else deciding_record.access,
     )
 
@@ -195,7 +201,8 @@ async def scan_names(
         # The scan of a cluster fails only if it failed on every primary.
         if all(errors.values()):
             server_errors[label] = "; ".join(errors.values())
-        if 2 * sum(map(bool, server_errors.values())) >= len(server_errors):
+        failed_count = sum(1 for error in server_errors.values() if error)
+        if 2 * failed_count >= len(server_errors):
             if len(servers) == 1:
                 raise TransientError(server_errors[label])
             reasons = {label: error or "no error so far" for label, error in server_errors.items()}
@@ -248,11 +255,13 @@ class _NameScan:
         async with aclosing(connection):
             if router.has_one_primary:
                 await self._check_has_all_keys(connection)
-            glob, cursor = build_scan_pattern(self.prefix, self.pattern), "0"
+            glob = build_scan_pattern(self.prefix, self.pattern)
+            cursor = "0"
             while len(self.names) <= self.limit:
                 command = ("SCAN", cursor, "MATCH", glob, "COUNT", str(_SCAN_COUNT))
                 reply = await self._execute(connection, *command)
-                names = (parse_lock_name(decode_text(key), self.prefix) for key in reply[1])
+                keys = reply[1]
+                names = (parse_lock_name(decode_text(key), self.prefix) for key in keys)
                 self.names |= filter_names(names, self.pattern)
                 cursor = decode_text(reply[0])
                 if cursor == "0":
@@ -268,7 +277,8 @@ class _NameScan:
             slot_ranges = await self._execute(connection, "CLUSTER", "SLOTS")
         except ResponseError:
             return  # The server is not a cluster node, or the user may not run this command.
-        if len({tuple(primary[:2]) for _, _, primary, *_ in slot_ranges}) > 1:
+        primary_addresses = {tuple(primary[:2]) for _, _, primary, *_ in slot_ranges}
+        if len(primary_addresses) > 1:
             raise TransientError(CLUSTER_NODE_MESSAGE)
 
     async def _execute(self, connection: RedisConnection, *command: str) -> Any:

@@ -31,13 +31,18 @@ _EXAMPLES: Final[Mapping[Topology, str]] = {
 _TOPOLOGIES: Final[Mapping[str, Topology]] = {
     "unix": "unix",
     "redis+socket": "unix",  # Celery's name for the scheme.
-    **{
-        f"{product}{suffix}": topology
-        for product in ("redis", "rediss", "valkey", "valkeys")
-        for suffix, topology in dict[str, Topology](
-            {"": "standalone", "+sentinel": "sentinel", "+cluster": "cluster"}
-        ).items()
-    },
+    "redis": "standalone",
+    "redis+sentinel": "sentinel",
+    "redis+cluster": "cluster",
+    "rediss": "standalone",
+    "rediss+sentinel": "sentinel",
+    "rediss+cluster": "cluster",
+    "valkey": "standalone",
+    "valkey+sentinel": "sentinel",
+    "valkey+cluster": "cluster",
+    "valkeys": "standalone",
+    "valkeys+sentinel": "sentinel",
+    "valkeys+cluster": "cluster",
 }
 # Matches the redis-py options whose values must be Python objects. A URL can only supply strings,
 # so reject these options now instead of letting redis-py fail later.
@@ -50,8 +55,12 @@ _SENTINEL_PREFIX: Final = "sentinel_"
 _BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
 # The exceptions with which redis-py rejects an option.
 _OPTION_ERRORS: Final = (
-    *(AttributeError, LookupError, TypeError, ValueError),
-    *(RedisError, RedisClusterException),
+    AttributeError,
+    LookupError,
+    TypeError,
+    ValueError,
+    RedisError,
+    RedisClusterException,
 )
 
 
@@ -85,7 +94,8 @@ class RedisUrl:
         if self.topology in ("standalone", "unix"):
             return self.create_node_client()
         options = dict(self.options)
-        options["ssl"] = options.pop("connection_class", None) is SSLConnection
+        connection_class = options.pop("connection_class", None)
+        options["ssl"] = connection_class is SSLConnection
         if self.topology == "cluster":
             nodes = [ClusterNode(*endpoint) for endpoint in self.endpoints]
             return RedisCluster(startup_nodes=nodes, **options)
@@ -100,14 +110,16 @@ class RedisUrl:
 
     def for_node(self, endpoint: Endpoint) -> RedisUrl:
         """Return a standalone URL for one server of this Sentinel service or cluster."""
-        address = f"{self.address.partition('+')[0]}://{endpoint}"
+        scheme, _, _ = self.address.partition("+")
+        address = f"{scheme}://{endpoint}"
         return replace(self, address=address, topology="standalone", endpoints=(endpoint,))
 
 
 async def close_client(redis: Redis | RedisCluster) -> None:
     """Close a client from `RedisUrl.create_client`, including its connections to Sentinels."""
     async with AsyncExitStack() as stack:
-        if isinstance(pool := getattr(redis, "connection_pool", None), SentinelConnectionPool):
+        pool = getattr(redis, "connection_pool", None)
+        if isinstance(pool, SentinelConnectionPool):
             for sentinel in pool.sentinel_manager.sentinels:
                 stack.push_async_callback(sentinel.aclose)
         await redis.aclose()
@@ -130,17 +142,21 @@ def parse_redis_url(url: str) -> RedisUrl:
     parsed = parse_url(url, default_port=port, example=_EXAMPLES[topology])
     service, path_options = _parse_path(parsed, topology)
     endpoints = _get_endpoints(parsed, topology, port)
-    query, sentinel_query = dict(parsed.options), {}
+    query = dict(parsed.options)
+    sentinel_query = {}
     uses_tls = parsed.scheme.partition("+")[0] in ("rediss", "valkeys")
     if _parse_boolean(parsed, "ssl", default=uses_tls) != uses_tls:
         raise parsed.make_option_error("ssl", "contradicts the scheme; rediss:// selects TLS")
     if topology == "sentinel":
-        sentinel_query = {
-            name.removeprefix(_SENTINEL_PREFIX): query.pop(name)
-            for name in parsed.options
-            if name.startswith(_SENTINEL_PREFIX)
-        }
-    scheme = "unix" if topology == "unix" else "rediss" if uses_tls else "redis"
+        for name in parsed.options:
+            if name.startswith(_SENTINEL_PREFIX):
+                sentinel_query[name.removeprefix(_SENTINEL_PREFIX)] = query.pop(name)
+    if topology == "unix":
+        scheme = "unix"
+    elif uses_tls:
+        scheme = "rediss"
+    else:
+        scheme = "redis"
     credentials = {"username": parsed.user, "password": parsed.password}
     options = path_options | _parse_options(parsed, query, scheme, topology)
     options |= {name: value for name, value in credentials.items() if value}
@@ -190,7 +206,9 @@ def _get_endpoints(url: ParsedUrl, topology: Topology, port: int) -> tuple[Endpo
 
 def _parse_path(url: ParsedUrl, topology: Topology) -> tuple[str, dict[str, Any]]:
     """Return the Sentinel service name, and the redis-py options that the URL's path sets."""
-    example, service, database = _EXAMPLES[topology], "", url.path.lstrip("/")
+    example = _EXAMPLES[topology]
+    service = ""
+    database = url.path.lstrip("/")
     if topology == "unix":
         if url.endpoints or not url.path:
             raise make_url_error(
@@ -205,11 +223,14 @@ def _parse_path(url: ParsedUrl, topology: Topology) -> tuple[str, dict[str, Any]
         raise make_url_error("the path contains an invalid database number", example)
     if topology == "cluster" and int(database or 0):
         raise make_url_error("Redis Cluster supports only database 0", example)
-    return service, {"db": int(database)} if database else {}
+    if not database:
+        return service, {}
+    return service, {"db": int(database)}
 
 
 def _parse_boolean(url: ParsedUrl, name: str, *, default: bool) -> bool:
-    value = _BOOLEANS.get(url.options.get(name, str(default)).lower())
+    text = url.options.get(name, str(default))
+    value = _BOOLEANS.get(text.lower())
     if value is None:
         raise url.make_option_error(name, "must be true or false")
     return value
@@ -232,11 +253,7 @@ def _parse_options(
         query["ssl_cert_reqs"] = query["ssl_cert_reqs"].lower().removeprefix("cert_")
     for name, value in query.items():
         if name.startswith("ssl_") and scheme != "rediss":
-            problem = (
-                "requires TLS; set sentinel_ssl=true in the URL"
-                if prefix
-                else "requires TLS; replace 'redis' with 'rediss' in the URL scheme"
-            )
+            problem = _describe_tls_requirement(prefix)
         elif name == "ssl_keyfile" and "ssl_certfile" not in query:
             problem = f"can only be used together with '{prefix}ssl_certfile'"
         elif name == "connect_timeout":
@@ -254,11 +271,18 @@ def _parse_options(
         is_verified = query.get("ssl_cert_reqs") != "none"
         # Verify the host name by default whenever the certificate is verified. redis-py does this
         # itself only from version 6.0.
-        if options.setdefault("ssl_check_hostname", is_verified) and not is_verified:
+        options.setdefault("ssl_check_hostname", is_verified)
+        if options["ssl_check_hostname"] and not is_verified:
             raise url.make_option_error(
                 f"{prefix}ssl_check_hostname", "cannot be combined with ssl_cert_reqs=none"
             )
     return options
+
+
+def _describe_tls_requirement(prefix: str) -> str:
+    if prefix:
+        return "requires TLS; set sentinel_ssl=true in the URL"
+    return "requires TLS; replace 'redis' with 'rediss' in the URL scheme"
 
 
 def _convert_options(query: Mapping[str, str], scheme: str) -> dict[str, Any]:
@@ -287,7 +311,7 @@ def _is_valid_option(name: str, value: str, scheme: str, topology: Topology) -> 
 
 
 def _create_client(options: Mapping[str, Any], endpoint: Endpoint | None = None) -> Redis:
-    address: dict[str, Any] = (
-        {} if endpoint is None else {"host": endpoint.host, "port": endpoint.port}
-    )
+    address: dict[str, Any] = {}
+    if endpoint is not None:
+        address = {"host": endpoint.host, "port": endpoint.port}
     return Redis.from_pool(ConnectionPool(**options, **address))

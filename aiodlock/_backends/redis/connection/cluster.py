@@ -74,7 +74,9 @@ class SlotMap:
         """
         cluster = self._cluster
         given = (*cluster.startup_nodes, *cluster.get_nodes())
-        nodes = list({*(Endpoint(at.host, int(at.port)) for at in given), *self.nodes.values()})
+        addresses = {Endpoint(at.host, int(at.port)) for at in given}
+        addresses.update(self.nodes.values())
+        nodes = list(addresses)
         # A node that is cut off from the cluster sends an outdated map, so vary the order.
         random.shuffle(nodes)
         nodes.sort(key=lambda node: str(node) == ask_last)
@@ -100,14 +102,16 @@ class SlotMap:
             raise TransientError(
                 f"cannot fetch the cluster slot map: {details}"
             ) from self._last_error
-        self.nodes, self.owners = {}, [""] * REDIS_CLUSTER_HASH_SLOTS
+        self.nodes = {}
+        self.owners = [""] * REDIS_CLUSTER_HASH_SLOTS
         self._last_error = None
         for first, last, *members in ranges:
-            # A node that does not know its own address sends an empty host.
-            primary, *_ = [
-                self.add_node(decode_text(host or b"") or sender.host, port)
-                for host, port, *_ in members
-            ]
+            names = []
+            for host, port, *_ in members:
+                # A node that does not know its own address sends an empty host.
+                node_host = decode_text(host) if host else sender.host
+                names.append(self.add_node(node_host, port))
+            primary, *_ = names
             self.owners[first : last + 1] = [primary] * (last + 1 - first)
 
     def make_timeout_error(self) -> TransientError:
@@ -179,7 +183,8 @@ class ClusterRouter:
             # Refreshing the slot map can hang, for example if a firewall has dropped an idle
             # connection. If the old map has a node for this key, wait for only half of the timeout,
             # so that there is still time to try that node.
-            error = await self._refresh_slots(timeout / 2 if self.get_node_name(key) else timeout)
+            refresh_timeout = timeout / 2 if self.get_node_name(key) else timeout
+            error = await self._refresh_slots(refresh_timeout)
             is_denied = error is not None and not isinstance(error, TransientError)
             if error is not None and (is_denied or not self.get_node_name(key)):
                 raise error
@@ -263,7 +268,8 @@ class ClusterRouter:
 
     def _mark_node_failed(self, node: str) -> None:
         """Mark the slot map as stale, because `node` may no longer be a primary."""
-        self._needs_refresh, self._last_failed_node = True, node
+        self._needs_refresh = True
+        self._last_failed_node = node
 
     def _on_connection_lost(self, node: str) -> None:
         self._mark_node_failed(node)
@@ -298,9 +304,10 @@ class ClusterRouter:
         # The first load of the slot map gets the connect timeout. Later refreshes get only the
         # request timeout, so that they are soon repeated if no node responds. A slow network may
         # need more time, so each failure doubles the next limit, up to the connect timeout.
+        timeout = self._refresh_timeout if self._slots.nodes else self.connect_timeout
         try:
             await self._slots.load(
-                self._refresh_timeout if self._slots.nodes else self.connect_timeout,
+                timeout,
                 spread_s=self._request_timeout / 4,
                 ask_last=self._last_failed_node,
             )
@@ -308,5 +315,6 @@ class ClusterRouter:
             longer_timeout = min(2 * self._refresh_timeout, self.connect_timeout)
             self._refresh_timeout = max(self._refresh_timeout, longer_timeout)
             return error
-        self._needs_refresh, self._refresh_timeout = False, self._request_timeout
+        self._needs_refresh = False
+        self._refresh_timeout = self._request_timeout
         return None

@@ -8,7 +8,6 @@ request.
 from __future__ import annotations
 
 import asyncio
-import functools
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -120,28 +119,34 @@ class ScriptExecutor:
             PermissionDeniedError: The server rejected the login or denied a required command.
             WrongLockTypeError: The key holds other data or a different type of lock.
         """
-        deadline, errors, sent_at = self._loop.time() + timeout, None, 0.0
+        deadline = self._loop.time() + timeout
+        errors = None
+        sent_at = 0.0
         if self.encoders:
             call.encoder = self.encoders.get(call.script)
         while True:
             try:
-                reply = await (
-                    self.try_submit(call, deadline) or self._connect_and_submit(call, deadline)
-                )
+                future = self.try_submit(call, deadline)
+                if future is None:
+                    reply = await self._connect_and_submit(call, deadline)
+                else:
+                    reply = await future
                 if isinstance(reply, Exception):
                     return await self._handle_error_reply(call, reply, deadline)
                 return reply
             except TransientError as error:
                 if not retry:
                     raise
-                errors = errors or RetryErrors()
+                if errors is None:
+                    errors = RetryErrors()
                 failure = errors.choose(error, sent_at, timeout)
             if self._loop.time() + _RETRY_DELAY_S >= deadline:
                 raise failure
             if on_error is not None:
                 on_error(failure)
             await asyncio.sleep(_RETRY_DELAY_S)
-            sent_at, timeout = clock.now(), deadline - self._loop.time()
+            sent_at = clock.now()
+            timeout = deadline - self._loop.time()
 
     def try_submit(self, call: ScriptCall, deadline: float) -> asyncio.Future[Any] | None:
         """Submit `call` without waiting, and return a future for its reply.
@@ -168,11 +173,9 @@ class ScriptExecutor:
             await self._check_permissions(call, deadline)
             multiplexer = await self._ensure_multiplexer(call, deadline)
             multiplexer.permissions_verified = True
-        reply = (
-            await self._try_separate_connection(call, multiplexer, deadline)
-            if multiplexer.is_suspect
-            else None
-        )
+        reply = None
+        if multiplexer.is_suspect:
+            reply = await self._try_separate_connection(call, multiplexer, deadline)
         if reply is None:
             reply = await multiplexer.submit(call, deadline, self._start_hedged_request)
         return reply
@@ -180,9 +183,10 @@ class ScriptExecutor:
     async def _ensure_multiplexer(self, call: ScriptCall, deadline: float) -> Multiplexer:
         timeout = deadline - self._loop.time()
         try:
-            return self._router.get_multiplexer(call.key) or await self._router.ensure_multiplexer(
-                call.key, timeout
-            )
+            multiplexer = self._router.get_multiplexer(call.key)
+            if multiplexer is None:
+                multiplexer = await self._router.ensure_multiplexer(call.key, timeout)
+            return multiplexer
         except (TransientError, *CLIENT_ERRORS) as error:
             failure = translate_connect_error(error, call.name, uses_tls=self._router.uses_tls)
             raise failure from getattr(error, "original_error", error)
@@ -247,12 +251,16 @@ class ScriptExecutor:
 
         Several callers may be waiting for the same check. Each of them can then raise the error.
         """
+
+        def record_error(error: TransientError) -> None:
+            self._probe_errors[node] = error
+
         try:
             (publish_error,) = await self.execute(
                 probe_call,
                 self._request_timeout,
                 retry=not self._probe_once,
-                on_error=functools.partial(self._probe_errors.__setitem__, node),
+                on_error=record_error,
             )
         except Exception as error:
             return error
@@ -294,11 +302,10 @@ class ScriptExecutor:
         self._separate_call_count += 1
         try:
             async with asyncio.timeout_at(deadline):
-                source = await (
-                    router.get_redirect_source(redirect)
-                    if redirect
-                    else router.get_connection_source(call.key)
-                )
+                if redirect:
+                    source = await router.get_redirect_source(redirect)
+                else:
+                    source = await router.get_connection_source(call.key)
             async with asyncio.timeout_at(deadline), self._separate_mutex:
                 if should_skip():
                     return _SKIPPED_ERROR
@@ -306,11 +313,9 @@ class ScriptExecutor:
                 try:
                     # Check again just before sending, because the caller may have been cancelled
                     # while the connection was being opened.
-                    return (
-                        _SKIPPED_ERROR
-                        if should_skip()
-                        else await _execute_on_connection(call, connection, redirect, router)
-                    )
+                    if should_skip():
+                        return _SKIPPED_ERROR
+                    return await _execute_on_connection(call, connection, redirect, router)
                 finally:
                     await connection.aclose()
         except (TransientError, *CLIENT_ERRORS) as error:
@@ -333,11 +338,10 @@ class ScriptExecutor:
             if not isinstance(redirected_reply, Exception):
                 return redirected_reply
             reply = redirected_reply
-        if (
-            isinstance(reply, TryAgainError)
-            and (single_key_call := call.to_single_key_call()) is not None
-        ):
-            return await self.execute(single_key_call, deadline - self._loop.time())
+        if isinstance(reply, TryAgainError):
+            single_key_call = call.to_single_key_call()
+            if single_key_call is not None:
+                return await self.execute(single_key_call, deadline - self._loop.time())
         if isinstance(reply, TransientError):
             raise reply
         if isinstance(reply, ClusterDownError):
@@ -356,7 +360,9 @@ async def _execute_on_connection(
 
     If the call follows a Redis Cluster ASK redirect, send the ASKING command first.
     """
-    asking = pack_command("ASKING") if redirect and not isinstance(redirect, MovedError) else b""
+    asking = b""
+    if redirect and not isinstance(redirect, MovedError):
+        asking = pack_command("ASKING")
 
     async def exchange(*, use_eval: bool) -> Any:
         await connection.send(
@@ -370,9 +376,8 @@ async def _execute_on_connection(
     reply = await exchange(use_eval=False)
     if isinstance(reply, NoScriptError):
         reply = await exchange(use_eval=True)
-    if not isinstance(reply, Exception) and not (
-        type(reply) is list and call.is_valid_reply(reply)
-    ):
+    is_valid = type(reply) is list and call.is_valid_reply(reply)
+    if not is_valid and not isinstance(reply, Exception):
         return call.make_invalid_reply_error(reply)
     await router.verify_primary(connection)
     call.on_reply(connection.connection_id, reply)

@@ -81,12 +81,14 @@ class Multiplexer(asyncio.Protocol):
         # class, `check_redis_py_internals` can then report a clear error instead of an ImportError.
         parser = redis_connection.BaseParser  # type: ignore[attr-defined]
         self._reader = hiredis.Reader(replyError=parser.parse_error, notEnoughData=_NOT_ENOUGH_DATA)
-        self._transport = get_raw_transport(connection.driver) or StreamTransport(
-            connection, self._on_replies, self.abort
-        )
-        if not isinstance(self._transport, StreamTransport):
-            self._original_protocol = self._transport.get_protocol()
-            self._transport.set_protocol(self)
+        self._transport: asyncio.Transport | StreamTransport
+        raw_transport = get_raw_transport(connection.driver)
+        if raw_transport is None:
+            self._transport = StreamTransport(connection, self._on_replies, self.abort)
+        else:
+            self._transport = raw_transport
+            self._original_protocol = raw_transport.get_protocol()
+            raw_transport.set_protocol(self)
 
     def submit(
         self, call: ScriptCall, deadline: float, on_overdue: Callable[[ScriptCall], None]
@@ -100,20 +102,26 @@ class Multiplexer(asyncio.Protocol):
         """
         if call.future is not None:
             call = call.copy_for_retry()
-        call.future = reply = self._loop.create_future()
+        reply = self._loop.create_future()
+        call.future = reply
         if self.close_task is not None:
             call.resolve(TransientError("the connection was lost"))
             return reply
-        call.started_at = now = self._loop.time()
-        call.deadline = call.overdue_at = deadline
+        now = self._loop.time()
+        call.started_at = now
+        call.deadline = deadline
+        call.overdue_at = deadline
         if call.can_hedge:
-            call.overdue_at, call.on_overdue = (now + deadline) / 2, on_overdue
+            call.overdue_at = (now + deadline) / 2
+            call.on_overdue = on_overdue
         elif call.can_reconnect and self.has_replied and not self._pending:
-            call.overdue_at, call.on_overdue = (now + deadline) / 2, self._abort_idle_connection
+            call.overdue_at = (now + deadline) / 2
+            call.on_overdue = self._abort_idle_connection
             # The connection is closed if there is no reply by `overdue_at`. If this call has a very
             # short timeout, even a healthy connection may miss that time. So give the server at
             # least `request_timeout / 8` to reply, unless the call's deadline comes first.
-            if call.overdue_at < (earliest := now + self._request_timeout / 8):
+            earliest = now + self._request_timeout / 8
+            if call.overdue_at < earliest:
                 call.overdue_at = min(earliest, deadline)
         call.on_sent(self.connection_id)
         if self._timer is None or self._timer_due_at > call.overdue_at:
@@ -246,13 +254,13 @@ class Multiplexer(asyncio.Protocol):
         # authentication or a failover), or it is malformed, which suggests that a proxy has mixed
         # up the replies. In both cases, close the connection. All other pending calls then fail
         # too, even though the server may have run them.
-        connection_error = (
-            _make_connection_error(reply)
-            if isinstance(reply, Exception)
-            else call.make_invalid_reply_error(reply)
-        )
+        if isinstance(reply, Exception):
+            connection_error = _make_connection_error(reply)
+            self.fatal_error = reply
+        else:
+            connection_error = call.make_invalid_reply_error(reply)
+            self.fatal_error = connection_error
         call.resolve(connection_error)
-        self.fatal_error = reply if isinstance(reply, Exception) else connection_error
         self.abort(self.fatal_error)
         return True
 
@@ -287,7 +295,8 @@ class Multiplexer(asyncio.Protocol):
             self._waiting_since = now
             self._schedule_timer(now + _LOOP_STALL_S)
         else:
-            self._has_stall_grace = self._has_stall_grace or not loop_stalled
+            if not loop_stalled:
+                self._has_stall_grace = True
             self._check_timeouts(now)
 
     def _check_timeouts(self, now: float) -> None:
@@ -304,15 +313,15 @@ class Multiplexer(asyncio.Protocol):
             self.abort(f"no reply for {self._request_timeout:g} s")
         else:
             overdue_times = (call.overdue_at for call in self._pending if call.is_awaited)
+            next_check_at = min([unresponsive_at, *overdue_times])
             # Wait at least `_TIMER_RESOLUTION_S`, so that deadlines that are close together are
             # handled by a single timer callback.
-            self._schedule_timer(
-                max(now + _TIMER_RESOLUTION_S, min([unresponsive_at, *overdue_times]))
-            )
+            self._schedule_timer(max(now + _TIMER_RESOLUTION_S, next_check_at))
 
     def _handle_overdue_call(self, call: ScriptCall, now: float) -> None:
         is_unresponsive = self._last_reply_at <= call.started_at
-        self.is_suspect = self.is_suspect or is_unresponsive
+        if is_unresponsive:
+            self.is_suspect = True
         if call.deadline <= now:
             call.resolve(call.fallback or TransientError("request timed out"))
             return
@@ -332,8 +341,10 @@ def _requires_reconnect(reply: Exception) -> bool:
 
 
 def _make_connection_error(cause: Exception | str) -> TransientError:
-    is_replica = isinstance(cause, ReadOnlyError)
-    summary = "the server is a read-only replica" if is_replica else "the connection was lost"
+    if isinstance(cause, ReadOnlyError):
+        summary = "the server is a read-only replica"
+    else:
+        summary = "the connection was lost"
     connection_error = TransientError(f"{summary}: {cause}")
     connection_error.__cause__ = cause if isinstance(cause, Exception) else None
     return connection_error

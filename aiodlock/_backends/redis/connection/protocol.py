@@ -127,10 +127,12 @@ class Connector:
         redis-py creates a context for each connection object and never reloads it. Creating one
         blocks the event loop while the certificates load, which is too slow for every reconnect.
         """
-        if isinstance(tls := getattr(connection, "ssl_context", None), RedisSSLContext):
+        tls = getattr(connection, "ssl_context", None)
+        if isinstance(tls, RedisSSLContext):
             versions = get_file_versions((tls.certfile, tls.keyfile, tls.ca_certs))
             if self._tls is None or versions != self._tls_file_versions:
-                self._tls, self._tls_file_versions = copy.copy(tls), versions
+                self._tls = copy.copy(tls)
+                self._tls_file_versions = versions
                 if versions:
                     self._tls.context = None
             connection.ssl_context = self._tls  # type: ignore[attr-defined]
@@ -139,7 +141,8 @@ class Connector:
         options = remove_pool_options(self._template.connection_kwargs) | _NO_TIMEOUTS_OR_RETRIES
         if address is not None:
             options["host"], options["port"] = address
-        connection: Connection = _get_connection_class(self._template)(**options)
+        connection_class = _get_connection_class(self._template)
+        connection: Connection = connection_class(**options)
         self._share_tls_context(connection)
         if isinstance(connection, SSLConnection):
             _abort_on_disconnect(connection)
@@ -156,7 +159,8 @@ def _abort_on_disconnect(connection: Any) -> None:
     disconnect = connection.disconnect
 
     async def abort_and_disconnect(*args: Any, **options: Any) -> None:
-        transport = getattr(getattr(connection, "_writer", None), "transport", None)
+        writer = getattr(connection, "_writer", None)
+        transport = getattr(writer, "transport", None)
         if transport and not transport.is_closing() and get_running_loop_or_none() is not None:
             transport.abort()
         await disconnect(*args, **options)
@@ -215,7 +219,8 @@ class RedisConnection:
     async def execute(self, *command: str) -> Any:
         """Send a command and return its reply. An error reply is raised."""
         await self.send(pack_command(*command))
-        if isinstance(reply := await self.read(), Exception):
+        reply = await self.read()
+        if isinstance(reply, Exception):
             raise reply
         return reply
 
@@ -234,16 +239,17 @@ class RedisConnection:
             # If a push message arrives during login, redis-py before 6.2 mistakes it for a reply
             # and leaves the real reply unread. Skip such leftover replies until the reply to HELLO
             # arrives. The caller's timeout limits how long this loop runs.
-            while not _is_resp2_hello_reply(reply := await self.read()):
+            while True:
+                reply = await self.read()
+                if _is_resp2_hello_reply(reply):
+                    return
                 # Give up on the connection after any error. What looks like an error reply may be
                 # the remainder of a push message that redis-py only partly read. In that case, the
                 # client cannot tell where the next reply starts.
                 if isinstance(reply, Exception):
-                    raise (
-                        reply
-                        if _LOGIN_ERROR_PATTERN.search(str(reply))
-                        else TransientError(describe_error(reply))
-                    )
+                    if _LOGIN_ERROR_PATTERN.search(str(reply)):
+                        raise reply
+                    raise TransientError(describe_error(reply))
 
     async def read(self) -> Any:
         """Return the next reply or message. An error reply is returned as an exception object."""
@@ -300,11 +306,13 @@ class LuaScript:
     ) -> None:
         self.name = name
         self.min_reply_length = min_reply_length
-        self.source = (_read_script(prelude) if prelude else "") + _read_script(name)
+        prelude_source = _read_script(prelude) if prelude else ""
+        self.source = prelude_source + _read_script(name)
         self.packed_eval = pack_args("EVAL", self.source)
-        self.packed_evalsha = (
-            self.packed_eval if use_eval else pack_args("EVALSHA", compute_sha1(self.source))
-        )
+        if use_eval:
+            self.packed_evalsha = self.packed_eval
+        else:
+            self.packed_evalsha = pack_args("EVALSHA", compute_sha1(self.source))
 
 
 def compute_sha1(source: str) -> str:
@@ -369,7 +377,9 @@ class ScriptCall:
         The original cannot be reused, because it may still be waiting for its reply.
         """
         copied = copy.copy(self)
-        copied.uses_eval, copied.fallback, copied.on_overdue = False, None, None
+        copied.uses_eval = False
+        copied.fallback = None
+        copied.on_overdue = None
         return copied
 
     @property
@@ -441,7 +451,9 @@ class SimpleScriptCall(ScriptCall):
     """
 
     def __init__(self, script: LuaScript, name: str, keys: Sequence[str], *args: str) -> None:
-        self.script, self.name, self.key = script, name, keys[0]
+        self.script = script
+        self.name = name
+        self.key = keys[0]
         self._args = (str(len(keys)), *keys, *args)
 
     def encode_args(self, connection_id: int) -> tuple[int, bytes]:
@@ -514,13 +526,7 @@ def translate_error(error: BaseException, name: str, key: str = "") -> LockError
             name=name,
         )
     if key and is_key_denied(error):
-        rules = (
-            f"~{escape_glob(key)} for the lock's key, and a pattern for the keys under the prefix"
-            if key == name  # The client uses `plain_keys`.
-            else f"~{escape_glob(key)}* for the lock's keys and "
-            f"~{build_counter_pattern(key.partition('{')[0])} for the fencing counters, which all "
-            "locks share"
-        )
+        rules = _describe_key_rules(name, key)
         return PermissionDeniedError(
             f"Redis denied access: {message.rstrip('.')}. To use lock {name!r}, grant the Redis "
             f"user these ACL rules: {rules}.",
@@ -561,6 +567,19 @@ def translate_connect_error(
     return TransientError(add_tls_hint(str(translated), uses_tls=uses_tls))
 
 
+def _describe_key_rules(name: str, key: str) -> str:
+    """Return the ACL rules that give access to the keys of lock `name`."""
+    if key == name:  # The client uses `plain_keys`.
+        return (
+            f"~{escape_glob(key)} for the lock's key, and a pattern for the keys under the prefix"
+        )
+    prefix, _, _ = key.partition("{")
+    return (
+        f"~{escape_glob(key)}* for the lock's keys and "
+        f"~{build_counter_pattern(prefix)} for the fencing counters, which all locks share"
+    )
+
+
 def _describe_login_error(message: str) -> str:
     """Return the server's login error, with a hint for common configuration mistakes."""
     if "HELLO must be called" in message or "Authentication required" in message:
@@ -583,7 +602,8 @@ def remove_echoed_arguments(message: str) -> str:
 
 def describe_error(error: BaseException) -> str:
     """Return a description of `error` that can be embedded in another message."""
-    message, type_name = remove_echoed_arguments(str(error)).rstrip("."), type(error).__name__
+    message = remove_echoed_arguments(str(error)).rstrip(".")
+    type_name = type(error).__name__
     if type(error) is TimeoutError and not message:
         return "request timed out"  # asyncio's TimeoutError has no message.
     if isinstance(error, (TransientError, *CLIENT_ERRORS)):
@@ -604,11 +624,10 @@ def make_timeout_error(subject: str, previous_error: Exception | None) -> Transi
     timeout_error = TransientError(
         f"timed out waiting for a {subject}; last error: {describe_error(previous_error)}"
     )
-    timeout_error.__cause__ = (
-        previous_error.original_error
-        if isinstance(previous_error, TransientError)
-        else previous_error
-    )
+    if isinstance(previous_error, TransientError):
+        timeout_error.__cause__ = previous_error.original_error
+    else:
+        timeout_error.__cause__ = previous_error
     return timeout_error
 
 
@@ -616,7 +635,8 @@ def has_tls_enabled(source: Any) -> bool:
     """Return whether a redis-py client or pool uses TLS, for its data nodes or its Sentinels."""
     pool = getattr(source, "connection_pool", source)
     connection_class = _get_connection_class(pool)
-    sentinels = getattr(getattr(pool, "sentinel_manager", None), "sentinels", ())
+    manager = getattr(pool, "sentinel_manager", None)
+    sentinels = getattr(manager, "sentinels", ())
     is_tls = isinstance(connection_class, type) and issubclass(connection_class, SSLConnection)
     return is_tls or any(map(has_tls_enabled, sentinels))
 

@@ -115,17 +115,19 @@ class Subscriber:
         loop = asyncio.get_running_loop()
         while self._is_needed():
             if self._failure_count:
-                await asyncio.sleep(
-                    clock.compute_backoff(
-                        self._failure_count, initial_s=_MIN_RETRY_DELAY_S, max_s=_MAX_RETRY_DELAY_S
-                    )
+                delay = clock.compute_backoff(
+                    self._failure_count, initial_s=_MIN_RETRY_DELAY_S, max_s=_MAX_RETRY_DELAY_S
                 )
+                await asyncio.sleep(delay)
             started_at = loop.time()
             was_healthy, cause = await self._run_subscription()
             # Reset the retry delay only if the subscription lasted for a while. Otherwise, a server
             # that keeps dropping new connections would be flooded with reconnects.
             was_stable = was_healthy and loop.time() - started_at > _MAX_RETRY_DELAY_S
-            self._failure_count = 1 if was_stable else self._failure_count + 1
+            if was_stable:
+                self._failure_count = 1
+            else:
+                self._failure_count += 1
             if not was_healthy:
                 self._on_failure(str(cause) or type(cause).__name__)
 
@@ -139,13 +141,14 @@ class Subscriber:
         """
         self.is_current = True
         try:
-            self._connection = connection = await open_connection(
+            connection = await open_connection(
                 self._open_connection,
                 RedisConnection.aclose,
                 timeout=self._connect_timeout,
                 retry_after=self._request_timeout,
                 retry_interval=self._request_timeout,
             )
+            self._connection = connection
             async with asyncio.timeout(self._request_timeout):
                 if not self.is_current:
                     raise TransientError("the connection was lost before the client subscribed")
@@ -155,9 +158,11 @@ class Subscriber:
             await self._listen(connection)
         # Catch every exception, because a malformed reply from a faulty proxy can raise any type.
         except Exception as error:
-            return self.is_subscribed or not self.is_current, error
+            was_healthy = self.is_subscribed or not self.is_current
+            return was_healthy, error
         finally:
-            self.is_subscribed = self.is_current = False
+            self.is_subscribed = False
+            self.is_current = False
             # A PING on this connection may still be unanswered. Cancel its timeout. Otherwise, the
             # timeout could fire after we have reconnected, and it would close the new connection.
             self._stop_waiting_for_pong()
@@ -171,7 +176,8 @@ class Subscriber:
 
     async def _subscribe(self, connection: RedisConnection) -> None:
         await connection.send(pack_command("SUBSCRIBE", self._channel))
-        if isinstance(reply := await connection.read(), Exception):
+        reply = await connection.read()
+        if isinstance(reply, Exception):
             raise TransientError(str(translate_error(reply, self._channel))) from reply
 
     async def _listen(self, connection: RedisConnection) -> NoReturn:

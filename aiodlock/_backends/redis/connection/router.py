@@ -145,7 +145,8 @@ class PrimaryRouter:
             raise TransientError("the client was closed")
         # Another caller may have connected while this one was waiting, for example for a cluster's
         # slot map. Connecting again would replace that connection and leave it open.
-        if (multiplexer := self.get_multiplexer(key)) is not None:
+        multiplexer = self.get_multiplexer(key)
+        if multiplexer is not None:
             return multiplexer
         if self._connect_task is None or self._connect_task.done():
             self._connect_task = create_shared_task(self._connect(), name="aiodlock connect")
@@ -155,9 +156,9 @@ class PrimaryRouter:
             return self._multiplexer
         if not connect_task.done() or connect_task.cancelled():
             raise make_timeout_error("connection", self._last_error)
-        error = connect_task.result() or TransientError(
-            "the connection was lost immediately after connecting"
-        )
+        error = connect_task.result()
+        if error is None:
+            error = TransientError("the connection was lost immediately after connecting")
         # Clear the traceback. Several callers raise this same exception object, so its traceback
         # would otherwise keep growing.
         raise error.with_traceback(None)
@@ -204,11 +205,10 @@ class PrimaryRouter:
         """
         try:
             if self._failure_count:
-                await asyncio.sleep(
-                    clock.compute_backoff(
-                        self._failure_count, initial_s=0.01, max_s=_MAX_RECONNECT_DELAY_S
-                    )
+                delay = clock.compute_backoff(
+                    self._failure_count, initial_s=0.01, max_s=_MAX_RECONNECT_DELAY_S
                 )
+                await asyncio.sleep(delay)
             connection = await self._open_connection()
         except (TransientError, *CLIENT_ERRORS) as error:
             self._failure_count += 1
@@ -245,7 +245,10 @@ class PrimaryRouter:
     def _on_multiplexer_lost(self, multiplexer: Multiplexer) -> None:
         if self._multiplexer is multiplexer:
             self._multiplexer = None
-        self._failure_count = 0 if multiplexer.has_replied else self._failure_count + 1
+        if multiplexer.has_replied:
+            self._failure_count = 0
+        else:
+            self._failure_count += 1
         self._last_error = multiplexer.fatal_error
         assert multiplexer.close_task is not None
         self._close_tasks.add(multiplexer.close_task)

@@ -171,7 +171,8 @@ class SentinelMonitor:
 
     def describe_unlisted(self) -> str:
         """Return both numbers if the Sentinels know more Sentinels than are listed, or else ""."""
-        known, listed = self._count_sentinels(), len(self._manager.sentinels)
+        known = self._count_sentinels()
+        listed = len(self._manager.sentinels)
         if known == listed:
             return ""
         return f"the Sentinels know of {known} Sentinels, but the client lists {listed}"
@@ -218,7 +219,8 @@ class SentinelMonitor:
         self._is_closed = True
         await cancel_and_wait(self._check_task, *self._queries.values())
         while self._idle_connections:
-            await self._idle_connections.popitem()[1].aclose()
+            _, connection = self._idle_connections.popitem()
+            await connection.aclose()
 
     async def wait_for_first_report(self) -> None:
         """Query the Sentinels, and wait until one has reported a primary or all have failed."""
@@ -231,7 +233,9 @@ class SentinelMonitor:
         started_at = clock.now()
         # If this check times out, the client keeps using the primary's last known address. If no
         # address is known yet, the client cannot connect at all, so give the Sentinels extra time.
-        timeout = _CHECK_TIMEOUT_S + (0 if self.address else QUERY_TIMEOUT_S)
+        timeout = _CHECK_TIMEOUT_S
+        if self.address is None:
+            timeout += QUERY_TIMEOUT_S
         with suppress(TimeoutError):
             async with timeout_excluding_loop_stalls(timeout):
                 await self._query_all_until_majority(started_at)
@@ -243,7 +247,12 @@ class SentinelMonitor:
         """Query every Sentinel, and wait until a majority has reported or all queries end."""
         unqueried = list(self._manager.sentinels)
         while True:
-            unqueried = [sentinel for sentinel in unqueried if not self._try_start_query(sentinel)]
+            busy = []
+            for sentinel in unqueried:
+                was_started = self._try_start_query(sentinel)
+                if not was_started:
+                    busy.append(sentinel)
+            unqueried = busy
             running = [query for query in self._queries.values() if not query.done()]
             if not running or self._has_majority_reported(since=started_at):
                 return
@@ -280,7 +289,8 @@ class SentinelMonitor:
 
     async def _request_report(self, sentinel: Redis) -> SentinelReport:
         """Query `sentinel` on the connection of the previous query, or else on a new one."""
-        if (connection := self._idle_connections.pop(sentinel, None)) is not None:
+        connection = self._idle_connections.pop(sentinel, None)
+        if connection is not None:
             try:
                 async with timeout_excluding_loop_stalls(QUERY_TIMEOUT_S):
                     return await self._fetch_report_on(connection, sentinel)
@@ -309,9 +319,9 @@ class SentinelMonitor:
     ) -> SentinelReport:
         """Fetch a report, then keep `connection` for the next query or close it."""
 
-        async def execute(*command: str) -> Any:
-            await connection.send(pack_command(*command[0].split(), *command[1:]))
-            return await sentinel.parse_response(connection.driver, command[0])
+        async def execute(command: str, *args: str) -> Any:
+            await connection.send(pack_command(*command.split(), *args))
+            return await sentinel.parse_response(connection.driver, command)
 
         try:
             return await self._fetch_report(execute)
@@ -325,7 +335,8 @@ class SentinelMonitor:
 
     async def _fetch_report(self, execute: Callable[..., Awaitable[Any]]) -> SentinelReport:
         requested_at = clock.now()
-        state = (await execute("SENTINEL MASTERS")).get(self._service)
+        masters = await execute("SENTINEL MASTERS")
+        state = masters.get(self._service)
         if state is None:
             raise MasterNotFoundError("unknown service name")
         if "failover_in_progress" in state["flags"]:
@@ -360,10 +371,13 @@ class SentinelMonitor:
         is still a tie, keep the current address.
         """
         votes = Counter((report.epoch, report.address) for report in self._reports.values())
+
+        def rank(vote: tuple[int, HostPort]) -> tuple[int, int, bool]:
+            epoch, address = vote
+            return epoch, votes[vote], address == self.address
+
         if votes:
-            _, self.address = max(
-                votes, key=lambda vote: (vote[0], votes[vote], vote[1] == self.address)
-            )
+            _, self.address = max(votes, key=rank)
 
     def _discard_stale_reports(self, started_at: float) -> None:
         """Discard the Sentinels' outdated reports of which server is the primary.
@@ -375,12 +389,13 @@ class SentinelMonitor:
         its Sentinel failed and a majority of the Sentinels has responded since `started_at`.
         """
         has_majority = self._has_majority_reported(since=started_at)
-        self._reports = {
-            sentinel: report
-            for sentinel, report in self._reports.items()
-            if report.requested_at > started_at - _REPORT_TTL_S
-            and not (has_majority and sentinel in self._errors)
-        }
+        current_reports = {}
+        for sentinel, report in self._reports.items():
+            is_recent = report.requested_at > started_at - _REPORT_TTL_S
+            is_superseded = has_majority and sentinel in self._errors
+            if is_recent and not is_superseded:
+                current_reports[sentinel] = report
+        self._reports = current_reports
         if any(report.requested_at >= started_at for report in self._reports.values()):
             self._choose_primary()
 
@@ -465,7 +480,8 @@ class MajorityMonitor(SentinelMonitor):
         # The client may have been configured with only some of the Sentinels, so also use the total
         # that the Sentinels themselves report. Otherwise, two clients with incomplete lists could
         # each find a majority for a different primary.
-        previous_count, self._sentinel_count = self._sentinel_count, self._count_sentinels()
+        previous_count = self._sentinel_count
+        self._sentinel_count = self._count_sentinels()
         if self._sentinel_count > previous_count:
             _log.warning(
                 "Locks may become unavailable, because failover_grace needs a majority of all "
@@ -477,7 +493,8 @@ class MajorityMonitor(SentinelMonitor):
         for report in reports:
             votes[report.epoch, report.address] += 1
             if votes[report.epoch, report.address] == self._sentinel_count // 2 + 1:
-                self.epoch, self.address = report.epoch, report.address
+                self.epoch = report.epoch
+                self.address = report.address
                 self._confirmed_at = report.requested_at
 
     def _warn_if_all_unreachable(self) -> None:
@@ -549,8 +566,12 @@ class SentinelMultiplexer(Multiplexer):
         if not self._monitor.is_primary(self._connection.driver):
             self.abort(self._monitor.describe_rejection())
             return
-        while self._withheld and self._monitor.is_fresh_at(self._withheld[0][0]):
-            super()._on_replies(self._withheld.popleft()[1])
+        while self._withheld:
+            arrived_at, replies = self._withheld[0]
+            if not self._monitor.is_fresh_at(arrived_at):
+                return
+            self._withheld.popleft()
+            super()._on_replies(replies)
 
     def _check_timeouts(self, now: float) -> None:
         # The client withholds replies until the Sentinels confirm that the server is still the

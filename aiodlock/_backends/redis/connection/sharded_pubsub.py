@@ -93,7 +93,8 @@ class ShardSubscriber(Subscriber):
         if len(self._wanted) >= MAX_CHANNELS:
             if not evict:
                 return
-            del self._wanted[next(iter(self._wanted))]
+            least_recently_used = next(iter(self._wanted))
+            del self._wanted[least_recently_used]
         self._wanted[channel] = None
         self._has_changes.set()
         self.start()
@@ -101,8 +102,9 @@ class ShardSubscriber(Subscriber):
     async def _run_subscription(self) -> tuple[bool, BaseException]:
         was_healthy, error = await super()._run_subscription()
         had_subscriptions = bool(self._requested)
-        for channels in (self._wanted, self._requested, self._leaving):
-            channels.clear()
+        self._wanted.clear()
+        self._requested.clear()
+        self._leaving.clear()
         if had_subscriptions:
             self._on_lost()
         return was_healthy, error
@@ -129,7 +131,8 @@ class ShardSubscriber(Subscriber):
             while connection.is_connected:
                 self._has_changes.clear()
                 wanted = set(self._wanted)
-                added, removed = wanted - self._requested, self._requested - wanted
+                added = wanted - self._requested
+                removed = self._requested - wanted
                 self._requested = wanted
                 self._leaving |= removed
                 # Send one command per channel, because a command cannot span several hash slots.

@@ -33,8 +33,11 @@ def get_raw_transport(connection: Connection) -> asyncio.Transport | None:
     is_unpatched = all(
         getattr(connection_class, name, None) is getattr(Connection, name) for name in _IO_METHODS
     )
-    transport = getattr(getattr(connection, "_writer", None), "transport", None)
-    return transport if is_unpatched and hasattr(transport, "set_protocol") else None
+    writer = getattr(connection, "_writer", None)
+    transport: asyncio.Transport | None = getattr(writer, "transport", None)
+    if is_unpatched and hasattr(transport, "set_protocol"):
+        return transport
+    return None
 
 
 class StreamTransport:

@@ -52,7 +52,8 @@ class ProbeConnection:
         self.reply_timeout = config.request_timeout + connect_timeout
         self.time_limit = PROBE_TIMEOUT_S + _CONNECTION_COUNT * connect_timeout
         # Use a separate connection for Pub/Sub, as a lock client does.
-        self.redis, self.subscriber = self._create_probe_client(), self._create_probe_client()
+        self.redis = self._create_probe_client()
+        self.subscriber = self._create_probe_client()
         self.has_responded = False
         self._deadline = time.monotonic() + self.time_limit
 
@@ -142,8 +143,10 @@ class ProbeConnection:
         replies = await self.execute_many(*commands)
         failed = [index for index, reply in enumerate(replies) if isinstance(reply, Exception)]
         calls = (("EVAL", _CALL_SCRIPT.source, "1", key, *commands[index]) for index in failed)
-        for index, reply in zip(failed, await self.execute_many(*calls), strict=True):
-            replies[index] = replies[index] if isinstance(reply, Exception) else reply
+        script_replies = await self.execute_many(*calls)
+        for index, reply in zip(failed, script_replies, strict=True):
+            if not isinstance(reply, Exception):
+                replies[index] = reply
         return replies
 
     async def aclose(self) -> None:
@@ -156,4 +159,5 @@ class ProbeConnection:
 async def _connect(redis: Redis) -> None:
     """Connect and log in, without running any other command."""
     pool = redis.connection_pool
-    await pool.release(await get_connection(pool))
+    connection = await get_connection(pool)
+    await pool.release(connection)

@@ -32,7 +32,7 @@ _INSPECT_SCRIPT: Final = LuaScript("inspect")
 _INSPECT_SHA: Final = compute_sha1(_INSPECT_SCRIPT.source)
 # Pass the fencing counter's key to test whether the Redis user may access it. The inspect script
 # never reads the counter, but the server checks permissions for every key passed to a script.
-_INSPECT_ARGS: Final = ("6", "key", "counter", *["key"] * 4, "0")
+_INSPECT_ARGS: Final = ("6", "key", "counter", "key", "key", "key", "key", "0")
 # Each cluster node serves only some keys, so the check tries this many random keys to find one that
 # the node serves. The number is large enough for a cluster of typical size.
 _CANDIDATE_KEY_COUNT: Final = 256
@@ -74,24 +74,31 @@ async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
     """
     facts = probe.facts
     keys, is_local = await _pick_probe_keys(probe)
-    key, placeholders = keys.lock, {"key": keys.lock, "counter": keys.fence}
-    templates = _REQUIRED_COMMANDS + (_CLUSTER_COMMANDS if facts.has_cluster_url else ())
+    key = keys.lock
+    placeholders = {"key": keys.lock, "counter": keys.fence}
+    templates = _REQUIRED_COMMANDS
+    if facts.has_cluster_url:
+        templates += _CLUSTER_COMMANDS
     commands = [tuple(placeholders.get(arg, arg) for arg in template) for template in templates]
-    first_direct = [command[0] for command in commands].index("EVAL")
+    command_names = [command[0] for command in commands]
+    first_direct = command_names.index("EVAL")
     replies = await probe.execute_script_commands(key, *commands[:first_direct])
     replies += await probe.execute_many(*commands[first_direct:])
     facts.denied = list(dict.fromkeys(_find_denied_rules(commands, replies, probe.config.prefix)))
     rules = set(facts.denied)
-    if is_local and not {"+set", "+del", f"~{probe.config.prefix}*"} & rules:
+    key_rule = f"~{probe.config.prefix}*"
+    can_write = rules.isdisjoint({"+set", "+del", key_rule})
+    if is_local and can_write:
         await _probe_write(probe, key)
     if is_local and not facts.write_error:
         # A command can also fail for other reasons, such as a proxy that does not support it.
         for command, reply in zip(commands, replies, strict=True):
             if isinstance(reply, Exception) and not _is_denied(reply):
                 facts.failed.setdefault(format_server_error(reply), []).append(command[0])
-    script_rules = {f"+{name}" for name in ("evalsha", "eval", "time", "get", "exists", "zcard")}
-    if is_local and not {*script_rules, f"~{probe.config.prefix}*"} & rules:
-        return commands[_REQUIRED_COMMANDS.index(("EVALSHA", _INSPECT_SHA, *_INSPECT_ARGS))]
+    script_rules = {"+evalsha", "+eval", "+time", "+get", "+exists", "+zcard", key_rule}
+    can_run_script = rules.isdisjoint(script_rules)
+    if is_local and can_run_script:
+        return commands[command_names.index("EVALSHA")]
     return ("PING",)
 
 
@@ -131,7 +138,11 @@ def _find_denied_rules(
         # A script also fails if a command inside it is denied. Skip such errors, because each of
         # those commands is tested separately.
         elif not name.startswith("eval") or name in str(reply).lower():
-            yield f"+{name}|{command[1].lower()}" if name == "cluster" else f"+{name}"
+            if name == "cluster":
+                subcommand = command[1].lower()
+                yield f"+{name}|{subcommand}"
+            else:
+                yield f"+{name}"
 
 
 async def _probe_write(probe: ProbeConnection, key: str) -> None:
@@ -139,7 +150,10 @@ async def _probe_write(probe: ProbeConnection, key: str) -> None:
     try:
         command = ("SET", key, "", "PX", str(_PROBE_KEY_TTL_MS))
         (reply,) = await probe.execute_script_commands(key, command)
-        probe.facts.write_error = format_server_error(reply) if isinstance(reply, Exception) else ""
+        if isinstance(reply, Exception):
+            probe.facts.write_error = format_server_error(reply)
+        else:
+            probe.facts.write_error = ""
     finally:
         with contextlib.suppress(RedisError, OSError):
             await probe.redis.delete(key)

@@ -22,12 +22,14 @@ def run_quorum_checks(nodes: Sequence[ServerFacts]) -> list[DiagnosticResult]:
         *_check_node_independence(nodes),
         *_check_nodes_are_standalone(nodes),
     ]
-    results = problems or [("quorum", f"{len(nodes)} nodes; {(len(nodes) - 1) // 2} can fail")]
-    return [DiagnosticResult(finding_id, text, "") for finding_id, text in results]
+    if not problems:
+        tolerated = (len(nodes) - 1) // 2
+        return [DiagnosticResult("quorum", f"{len(nodes)} nodes; {tolerated} can fail", "")]
+    return [DiagnosticResult(finding_id, text, "") for finding_id, text in problems]
 
 
 def _check_availability(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
-    healthy = sum(not node.failure for node in nodes)
+    healthy = sum(1 for node in nodes if not node.failure)
     majority = len(nodes) // 2 + 1
     detail = f"{healthy} of {len(nodes)} nodes are healthy"
     if healthy < majority:
@@ -47,12 +49,13 @@ def _check_node_count(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]
 def _check_node_independence(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
     for first, second in combinations(nodes, 2):
         pair = f"{first.address} and {second.address}"
+        skew_s = _compute_clock_skew(first, second)
         if _have_same_info_field(first, second, "run_id"):
             yield "duplicate-node", f"{pair} are the same server"
         # A primary and its replicas share a replication ID.
         elif _have_same_info_field(first, second, "master_replid"):
             yield "replicated-nodes", f"{pair} have the same replication ID"
-        elif (skew_s := _compute_clock_skew(first, second)) > MAX_CLOCK_OFFSET_S:
+        elif skew_s > MAX_CLOCK_OFFSET_S:
             yield "clock-skew", f"{pair} differ by {skew_s:.1f} s"
 
 
@@ -81,8 +84,11 @@ def has_reachable_majority(nodes: Sequence[ServerFacts]) -> bool:
 
     A node that replied with an error, such as a failed login, counts as reachable.
     """
-    unreachable = sum(
-        node.failure is not None and node.failure[0] in ("unreachable", "not-redis", "certificate")
-        for node in nodes
-    )
+    unreachable = 0
+    for node in nodes:
+        if node.failure is None:
+            continue
+        reason, _ = node.failure
+        if reason in ("unreachable", "not-redis", "certificate"):
+            unreachable += 1
     return 2 * unreachable < len(nodes)

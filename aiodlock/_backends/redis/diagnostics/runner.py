@@ -69,7 +69,8 @@ async def _collect_primaries(url: RedisUrl, config: DiagnosticsConfig) -> list[S
         return nodes
     nodes = await asyncio.gather(*map(collect_node, primaries))
     for node in nodes:
-        node.was_discovered, node.unlisted_sentinels = True, unlisted_sentinels
+        node.was_discovered = True
+        node.unlisted_sentinels = unlisted_sentinels
     return nodes
 
 
@@ -89,7 +90,8 @@ async def _find_primaries(url: RedisUrl, timeout: float) -> tuple[list[Endpoint]
                 # connections that much time to open.
                 if connect_timeout:
                     await monitor.wait_for_first_report()
-                return [Endpoint(*await monitor.resolve_primary())], monitor.describe_unlisted()
+                host, port = await monitor.resolve_primary()
+                return [Endpoint(host, port)], monitor.describe_unlisted()
         slots = SlotMap(client)
         await slots.load(timeout + (url.connect_timeout or 0), spread_s=timeout / 4)
         return sorted(slots.nodes[node] for node in slots.list_primaries()), ""

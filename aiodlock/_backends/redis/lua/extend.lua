@@ -29,9 +29,11 @@ for n, lock_key in ipairs(lock_keys) do
   -- Use pcall so that one key of the wrong type does not stop the other locks from being extended.
   local value = redis.pcall('GET', lock_key)
   if value == expected_value then
-    reply[2 * n - 1], reply[2 * n] = 1, extend_ttl(lock_key, ttl_ms, ttl_str)
+    reply[2 * n - 1] = 1
+    reply[2 * n] = extend_ttl(lock_key, ttl_ms, ttl_str)
   else
-    reply[2 * n - 1], reply[2 * n] = 0, truncate(value)
+    reply[2 * n - 1] = 0
+    reply[2 * n] = truncate(value)
   end
 end
 return reply

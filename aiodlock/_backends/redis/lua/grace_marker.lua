@@ -22,7 +22,10 @@ local SENTINEL_WINDOW_MS = 2000
 -- Return the server's replication ID, or nil if the server does not reveal it.
 local function read_replication_id()
   local info = redis.pcall('INFO', 'replication')
-  local _, last = string.find(type(info) == 'string' and info or '', 'master_replid:', 1, true)
+  if type(info) ~= 'string' then
+    return nil
+  end
+  local _, last = string.find(info, 'master_replid:', 1, true)
   return last and string.sub(info, last + 1, last + 40)
 end
 
@@ -38,6 +41,8 @@ end
 -- acquired. A delay of zero or less means that the operation is already allowed.
 local function compute_delays(epoch, grace_ms, now_us, started_us)
   local age_ms = math.max(math.floor(now_us / 1000) - math.floor(started_us / 1000), 0)
-  local window_left_ms = epoch == '' and 0 or SENTINEL_WINDOW_MS - age_ms
-  return window_left_ms, (epoch == '' and 0 or SENTINEL_WINDOW_MS) + grace_ms - age_ms
+  if epoch == '' then
+    return 0, grace_ms - age_ms
+  end
+  return SENTINEL_WINDOW_MS - age_ms, SENTINEL_WINDOW_MS + grace_ms - age_ms
 end

@@ -40,7 +40,10 @@ local function safe_read(...)
   if type(reply) ~= 'table' or not reply.err then
     return reply
   end
-  return not string.find(tostring(reply.err), 'WRONGTYPE', 1, true) and redis.call(...)
+  if string.find(tostring(reply.err), 'WRONGTYPE', 1, true) then
+    return false
+  end
+  return redis.call(...)
 end
 
 local snapshot = {now_us, 0, '', safe_read('ZCARD', queue_key) or 0, 0, false, 0}
@@ -48,13 +51,17 @@ local n = #snapshot
 
 local result_token = string.match(truncate(safe_read('GET', result_key)) or '', '^(%d+)/')
 if result_token then
-  snapshot[6], snapshot[7] = result_token, redis.call('PTTL', result_key)
+  snapshot[6] = result_token
+  snapshot[7] = redis.call('PTTL', result_key)
 end
 
 local value = truncate(safe_read('GET', lock_key))
 if value then
-  snapshot[2], snapshot[5] = 1, 1
-  snapshot[n + 1], snapshot[n + 2], snapshot[n + 3] = value, redis.call('PTTL', lock_key), 0
+  snapshot[2] = 1
+  snapshot[5] = 1
+  snapshot[n + 1] = value
+  snapshot[n + 2] = redis.call('PTTL', lock_key)
+  snapshot[n + 3] = 0
   n = n + 3
 elseif redis.call('EXISTS', lock_key) == 1 then
   local first_member = safe_read('ZRANGE', lock_key, 0, 0)
@@ -83,7 +90,8 @@ end
 
 local waiters = waiters_flag == '1' and safe_read('ZRANGE', queue_key, 0, 99, 'WITHSCORES') or {}
 for i = 1, #waiters, 2 do
-  snapshot[n + 1], snapshot[n + 2] = truncate(waiters[i]), tonumber(waiters[i + 1])
+  snapshot[n + 1] = truncate(waiters[i])
+  snapshot[n + 2] = tonumber(waiters[i + 1])
   snapshot[n + 3] = safe_read('ZSCORE', alive_key, waiters[i])
   n = n + 3
 end

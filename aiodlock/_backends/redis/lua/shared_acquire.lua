@@ -35,7 +35,8 @@ local lock_key, counter_key, queue_key, alive_key = KEYS[1], KEYS[2], KEYS[3], K
 local grants_key = KEYS[5]
 local token, ttl_str, waiter_ttl_str, channel_prefix = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 local downgrade_flag = ARGV[5]
-local ttl_ms, is_downgraded = tonumber(ttl_str), downgrade_flag == 'r'
+local ttl_ms = tonumber(ttl_str)
+local is_downgraded = downgrade_flag == 'r'
 
 -- include clock
 -- include fencing_counter
@@ -149,12 +150,20 @@ if waiter_ttl_ms > 0 then
   redis.call('EXPIRE', queue_key, QUEUE_TTL_MS / 1000)
 end
 
-local holder = is_truncated and {} or redis.call('ZRANGE', lock_key, 0, 0, 'WITHSCORES')
+local holder_value = ''
+local holder_remaining_ms = -2
+if not is_truncated then
+  local entry = redis.call('ZRANGE', lock_key, 0, 0, 'WITHSCORES')
+  local holder, holder_expires_at_ms = entry[1], entry[2]
+  if holder then
+    holder_value = truncate(holder) .. '/' .. (redis.call('ZSCORE', grants_key, holder) or 0)
+    holder_remaining_ms = holder_expires_at_ms - now_ms
+  end
+end
 return {
   0,
-  holder[1] and truncate(holder[1]) .. '/' .. (redis.call('ZSCORE', grants_key, holder[1]) or 0)
-    or '',
-  holder[1] and holder[2] - now_ms or -2,
+  holder_value,
+  holder_remaining_ms,
   redis.call('ZRANK', queue_key, token) or -1,
   redis.call('ZCARD', queue_key),
 }

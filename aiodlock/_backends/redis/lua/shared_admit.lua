@@ -76,11 +76,16 @@ end
 -- without updating it. To detect this, the script stores the latest fencing token as the entry's
 -- score (negated, so that the entry sorts first). If any holder has a larger fencing token, that
 -- holder was added after the entry was written, so the script ignores the entry.
-local cache_entry = is_semaphore and holder_count > 10
-  and redis.call('ZRANGE', grants_key, 0, 0, 'WITHSCORES') or {}
-local uses_cache = cache_entry[1] and tonumber(cache_entry[2]) < 0
-  and tonumber(redis.call('ZRANGE', grants_key, -1, -1, 'WITHSCORES')[2])
-    <= -tonumber(cache_entry[2])
+local cache_entry = {}
+if is_semaphore and holder_count > 10 then
+  cache_entry = redis.call('ZRANGE', grants_key, 0, 0, 'WITHSCORES')
+end
+local uses_cache = false
+if cache_entry[1] and tonumber(cache_entry[2]) < 0 then
+  local cached_fencing_token = -tonumber(cache_entry[2])
+  local max_fencing_token = tonumber(redis.call('ZRANGE', grants_key, -1, -1, 'WITHSCORES')[2])
+  uses_cache = max_fencing_token <= cached_fencing_token
+end
 if uses_cache then
   strictest = string.sub(cache_entry[1], 2)
   max_holders = max_holders_for(strictest)
@@ -140,7 +145,8 @@ local function get_waiter_deadline(member)
   return deadline_ms
 end
 
-local local_waiters, own_fencing_str = {}, nil
+local local_waiters = {}
+local own_fencing_str = nil
 
 -- include publish
 
@@ -162,13 +168,16 @@ end
 local function admit_waiters()
   for _ = 1, 20 do
     local head = redis.call('ZRANGE', queue_key, 0, 0)[1]
-    local deadline_ms = head and get_waiter_deadline(head)
+    if not head then
+      return true
+    end
+    local deadline_ms = get_waiter_deadline(head)
     -- Drop the queue entry if it has expired, or if the waiter is already a holder, which can
     -- happen after a failover. Granting the lock to a holder again could shorten its lease.
-    if head and (deadline_ms <= now_ms or redis.call('ZSCORE', lock_key, head)) then
+    if deadline_ms <= now_ms or redis.call('ZSCORE', lock_key, head) then
       dequeue(head)
-    elseif not head or not has_room_for(head) then
-      return not head
+    elseif not has_room_for(head) then
+      return false
     elseif head == token then
       own_fencing_str = add_holder(token, ttl_ms)
     else

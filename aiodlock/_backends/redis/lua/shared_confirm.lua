@@ -49,7 +49,8 @@ if downgrade_flag == '1' then
   redis.call('ZADD', grants_key, 0, '+' .. token)
 end
 
-local remaining_ms, ttl_ms = expires_at_ms - now_ms, tonumber(ttl_str)
+local remaining_ms = expires_at_ms - now_ms
+local ttl_ms = tonumber(ttl_str)
 if remaining_ms < ttl_ms then
   remaining_ms = ttl_ms
   redis.call('ZADD', lock_key, string.format('%.0f', now_ms + ttl_ms), token)

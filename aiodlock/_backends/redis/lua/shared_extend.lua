@@ -28,7 +28,8 @@ if not expires_at_ms or tonumber(expires_at_ms) <= now_ms
   return {0}
 end
 
-local remaining_ms, ttl_ms = expires_at_ms - now_ms, tonumber(ttl_str)
+local remaining_ms = expires_at_ms - now_ms
+local ttl_ms = tonumber(ttl_str)
 if remaining_ms < ttl_ms then
   remaining_ms = ttl_ms
   -- When Redis is out of memory, it rejects ZADD unless the script has already run a write command.

@@ -136,7 +136,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
 
     @property
     def is_connecting(self) -> bool:
-        return 2 * sum(node.router.is_connecting for node in self._nodes) >= len(self._nodes)
+        connecting_count = sum(1 for node in self._nodes if node.router.is_connecting)
+        return 2 * connecting_count >= len(self._nodes)
 
     async def acquire(
         self,
@@ -151,9 +152,10 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         If the attempt fails, the caller must still call `release`, because some nodes may have
         granted the lock.
         """
-        contender = acquisition.backend_state = QuorumContender(
+        contender = QuorumContender(
             acquisition.name, acquisition.token, len(self._nodes), is_shared=acquisition.is_shared
         )
+        acquisition.backend_state = contender
         acquisition.needs_release = True
         sent_at = clock.now()
         # On the client's first acquisition, wait for all nodes instead of just a majority, in order
@@ -162,7 +164,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             len(self._nodes),
             timeout,
             wait_for_all=self._is_first_acquire,
-            is_conclusive=lambda round_: round_.tally.outcome != "no" or bool(_find_holder(round_)),
+            is_conclusive=_is_acquire_round_conclusive,
         )
         selected = self._select_nodes()
         for index, node in enumerate(self._nodes):
@@ -182,8 +184,10 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 f"{self._duplicate_node_message}; "
                 "list each server only once in LockClient.redlock()"
             )
-        if outcome == "no" and (refusal := _find_holder(first_round)):
-            return refusal
+        if outcome == "no":
+            refusal = _find_holder(first_round)
+            if refusal is not None:
+                return refusal
         if outcome != "yes":
             raise self._make_round_error(first_round, _describe_acquire_reply)
         yes_votes = first_round.get_replies(is_yes=True).values()
@@ -255,9 +259,11 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     async def force_release(
         self, name: str, token: str, *, is_shared: bool, timeout: float
     ) -> ReleaseResult:
-        deadline, values = clock.now() + timeout, {}
+        deadline = clock.now() + timeout
+        values = {}
         if tokens.is_cooldown(token):
-            values, is_shared = await self._find_cooldown_values(name, token, timeout / 2), False
+            values = await self._find_cooldown_values(name, token, timeout / 2)
+            is_shared = False
         contender = QuorumContender(name, token, len(self._nodes), is_shared=is_shared)
         contender.is_own = False
         for node, node_state in zip(self._nodes, contender.node_states, strict=True):
@@ -274,15 +280,18 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         """
         call = InspectCall(name, self._context.get_keys(name))
         snapshot = await _retry_round(partial(self._inspect_once, call), timeout)
-        values = {
-            label: record.value
-            for label, vote in snapshot.votes.items()
-            if isinstance(vote, LockSnapshot)
-            for record in vote.holders
-            if record.owner_token == tokens.parse_owner_token(value)
-        }
+        owner_token = tokens.parse_owner_token(value)
+        values = {}
+        for label, vote in snapshot.votes.items():
+            if not isinstance(vote, LockSnapshot):
+                continue
+            for record in vote.holders:
+                if record.owner_token == owner_token:
+                    values[label] = record.value
         is_replaced = any(each.fencing_token and each.value != value for each in snapshot.holders)
-        return values if value in values.values() and not is_replaced else {}
+        if value in values.values() and not is_replaced:
+            return values
+        return {}
 
     async def _release_on_nodes(
         self,
@@ -297,7 +306,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         This method waits for at most `timeout` seconds. Unanswered requests then continue in the
         background until they finish or reach the client's `request_timeout`.
         """
-        was_released, contender.is_released = contender.is_released, True
+        was_released = contender.is_released
+        contender.is_released = True
         round_: VotingRound[ReleaseResult] = VotingRound(len(self._nodes), timeout)
         for index, node_state in enumerate(contender.node_states):
             node_state.cancel_acquire()
@@ -317,11 +327,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         if outcome == "unreachable":
             raise self._make_round_error(round_, _describe_release_reply)
         rejections = list(round_.get_replies(is_yes=False).values())
-        current_value = (
-            None
-            if outcome == "yes"
-            else _find_most_common(released.value for released in rejections)
-        )
+        current_value = None
+        if outcome != "yes":
+            current_value = _find_most_common(released.value for released in rejections)
         # If the release was retried, a node may report the lease as missing only because an earlier
         # attempt already removed it.
         was_retried = was_released or any(released.was_retried for released in rejections)
@@ -374,11 +382,12 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         await round_.wait()
         if not round_.tally.has_majority_replied:
             raise self._make_round_error(round_, describe_node_status)
-        votes = {
-            node.label: round_.replies.get(index)
-            or round_.errors.get(index, TransientError("request timed out"))
-            for index, node in enumerate(self._nodes)
-        }
+        votes: dict[str, LockSnapshot | Exception] = {}
+        for index, node in enumerate(self._nodes):
+            if index in round_.replies:
+                votes[node.label] = round_.replies[index]
+            else:
+                votes[node.label] = round_.errors.get(index, TransientError("request timed out"))
         return merge_snapshots(votes, fencing=self._fencing)
 
     def get_storage_key(self, name: str) -> str:
@@ -410,7 +419,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         These are the healthy nodes if they form a majority, and otherwise all nodes.
         """
         healthy = {index for index, node in enumerate(self._nodes) if not node.should_skip}
-        return healthy if 2 * len(healthy) > len(self._nodes) else set(range(len(self._nodes)))
+        if 2 * len(healthy) > len(self._nodes):
+            return healthy
+        return set(range(len(self._nodes)))
 
     def _acquire_on_node(
         self,
@@ -423,7 +434,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         node_state = contender.node_states[index]
         call = AcquireCall(node_state.acquisition, self._context, ttl_ms, 0)
         on_reply = partial(self._on_acquire_reply, contender, index, call, round_)
-        node_state.record_acquire_request(call, self._nodes[index].request(call, timeout, on_reply))
+        future = self._nodes[index].request(call, timeout, on_reply)
+        node_state.record_acquire_request(call, future)
 
     def _on_acquire_reply(
         self,
@@ -528,7 +540,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         The node generated its own fencing token when it granted the lock. This request replaces
         that token, so that the node stores the same token as the rest of the quorum.
         """
-        node_state, node = contender.node_states[index], self._nodes[index]
+        node_state = contender.node_states[index]
+        node = self._nodes[index]
         if node_state.needs_release and contender.fencing_token and not contender.is_released:
             call = build_confirm_call(node_state.acquisition, 1, contender.fencing_token)
             node.request(call, self._request_timeout, noop)
@@ -580,10 +593,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 descriptions[node.label] = describe(round_.replies[index])
             else:
                 descriptions[node.label] = str(round_.errors.get(index, "no reply yet"))
-        outcome = round_.tally.outcome
-        return NoMajorityError(
-            "unreachable" if outcome == "unreachable" else "undecided", descriptions
-        )
+        if round_.tally.outcome == "unreachable":
+            return NoMajorityError("unreachable", descriptions)
+        return NoMajorityError("undecided", descriptions)
 
 
 async def _retry_round(run_round: Callable[..., Awaitable[_T]], timeout: float) -> _T:
@@ -592,12 +604,13 @@ async def _retry_round(run_round: Callable[..., Awaitable[_T]], timeout: float) 
     Each attempt gets half of the remaining time, so that a retry is still possible. If less than
     `_MIN_SPLIT_TIMEOUT_S` remains, the attempt gets all of the remaining time.
     """
-    return await retry_request(
-        lambda remaining: run_round(
-            timeout=remaining if remaining < _MIN_SPLIT_TIMEOUT_S else remaining / 2
-        ),
-        timeout,
-    )
+
+    def attempt(remaining: float) -> Awaitable[_T]:
+        if remaining < _MIN_SPLIT_TIMEOUT_S:
+            return run_round(timeout=remaining)
+        return run_round(timeout=remaining / 2)
+
+    return await retry_request(attempt, timeout)
 
 
 def _on_inspect_reply(
@@ -607,6 +620,11 @@ def _on_inspect_reply(
         round_.vote(index, call.parse_reply(reply), is_yes=True)
     else:
         round_.record_failure(index, reply)
+
+
+def _is_acquire_round_conclusive(round_: VotingRound[Granted | Refused]) -> bool:
+    """Return False if the lock was refused, but the replies do not show who holds it yet."""
+    return round_.tally.outcome != "no" or _find_holder(round_) is not None
 
 
 def _find_holder(round_: VotingRound[Granted | Refused]) -> Refused | None:
@@ -626,8 +644,11 @@ def _find_holder(round_: VotingRound[Granted | Refused]) -> Refused | None:
 
 def _find_most_common(values: Iterable[str | None]) -> str | None:
     """Return the most common value other than None, or None if there is no such value."""
-    most_common = Counter(value for value in values if value is not None).most_common(1)
-    return most_common[0][0] if most_common else None
+    counts = Counter(value for value in values if value is not None)
+    if not counts:
+        return None
+    most_common, _ = counts.most_common(1)[0]
+    return most_common
 
 
 # These functions describe a node's reply for use in error messages.
@@ -638,11 +659,15 @@ def _describe_lock_value(value: str | None) -> str:
 
 
 def _describe_acquire_reply(result: Granted | Refused) -> str:
-    return "granted" if isinstance(result, Granted) else _describe_lock_value(result.value)
+    if isinstance(result, Granted):
+        return "granted"
+    return _describe_lock_value(result.value)
 
 
 def _describe_confirm_reply(result: int | str | None) -> str:
-    return "held by this client" if isinstance(result, int) else _describe_lock_value(result)
+    if isinstance(result, int):
+        return "held by this client"
+    return _describe_lock_value(result)
 
 
 def _describe_release_reply(result: ReleaseResult) -> str:

@@ -29,7 +29,8 @@ class NodeAcquisitionState:
     def record_acquire_request(self, call: AcquireCall, future: asyncio.Future[Any]) -> None:
         """Record that an acquire request has started."""
         self.needs_release = True
-        self._acquire_call, self._acquire_future = call, future
+        self._acquire_call = call
+        self._acquire_future = future
 
     @property
     def is_acquiring(self) -> bool:

@@ -82,9 +82,10 @@ class QuorumNode:
             # After a failure, skip the node until its retry time. Then send it only one request at
             # a time until it has recovered.
             return now < self._retry_at or bool(self._pending)
-        for requested_at in self._pending.values():
-            return now - max(requested_at, self._last_reply_at) > _UNRESPONSIVE_AFTER_S
-        return False
+        if not self._pending:
+            return False
+        oldest_requested_at = next(iter(self._pending.values()))
+        return now - max(oldest_requested_at, self._last_reply_at) > _UNRESPONSIVE_AFTER_S
 
     @property
     def skip_reason(self) -> LockError | TransientError:
@@ -171,7 +172,8 @@ class QuorumNode:
             return
         reply = future.result()
         if isinstance(reply, Exception) and not isinstance(reply, LockError | TransientError):
-            reply, cause = translate_error(reply, call.name, call.key), reply
+            cause = reply
+            reply = translate_error(cause, call.name, call.key)
             reply.__cause__ = cause
         timeout = deadline - self._loop.time()
         if retry and isinstance(reply, TransientError) and timeout > 0:
@@ -192,7 +194,8 @@ class QuorumNode:
         # lock, so the server counts as healthy after those errors too.
         if isinstance(reply, list | WrongLockTypeError) or is_key_denied(reply):
             self._last_reply_at = now
-            self._failure_count, self._retry_at = 0, 0.0
+            self._failure_count = 0
+            self._retry_at = 0.0
             return
         if is_caused_by_error_reply(reply):
             self._last_reply_at = now

@@ -114,8 +114,10 @@ class VotingRound(Generic[_T]):
             return
         self.replies[node] = reply
         self.votes[node] = is_yes
-        self.tally.yes += is_yes
-        self.tally.no += not is_yes
+        if is_yes:
+            self.tally.yes += 1
+        else:
+            self.tally.no += 1
         self._finish_or_shorten_round()
 
     def record_failure(self, node: int, error: Exception) -> None:
@@ -151,7 +153,8 @@ class VotingRound(Generic[_T]):
             self._is_deadline_shortened = True
             self._timer.cancel()
             now = self._loop.time()
-            self._deadline = min(self._deadline, 2 * now - self._started_at + _GRACE_S)
+            grace_ends_at = 2 * now - self._started_at + _GRACE_S
+            self._deadline = min(self._deadline, grace_ends_at)
             self._timer = self._loop.call_at(self._deadline, self._on_timer)
 
     def _on_timer(self) -> None:
