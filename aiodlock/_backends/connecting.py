@@ -65,12 +65,14 @@ async def open_connection(
             if _has_succeeded(attempt) and close is not None:
                 await close(attempt.result())
 
-    winner = first = start()
+    first = start()
+    winner = first
     try:
         async with asyncio.timeout(timeout):
             await asyncio.wait((first,), timeout=retry_after)
             while not first.done():
-                second, retry_at = start(), clock.now() + retry_interval
+                second = start()
+                retry_at = clock.now() + retry_interval
                 await asyncio.wait(
                     (first, second), timeout=retry_interval, return_when=asyncio.FIRST_COMPLETED
                 )
@@ -112,7 +114,8 @@ async def connect_to_any(
         while pending or len(attempts) < len(targets):
             delay_s = None
             if len(attempts) < len(targets):
-                target, delay_s = targets[len(attempts)], spread_s / len(targets)
+                target = targets[len(attempts)]
+                delay_s = spread_s / len(targets)
                 attempt = asyncio.create_task(
                     run_connect(functools.partial(connect, target)), name="aiodlock connect"
                 )
@@ -207,7 +210,8 @@ class TlsContext:
 
     def reload_if_changed(self) -> bool:
         """Reload the SSL context if its files have changed. Return whether it was reloaded."""
-        if (versions := get_file_versions(self._paths)) == self._versions:
+        versions = get_file_versions(self._paths)
+        if versions == self._versions:
             return False
         self._versions = versions
         try:

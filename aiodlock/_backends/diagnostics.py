@@ -25,8 +25,9 @@ def classify_latency(latencies_s: Sequence[float], config: DiagnosticsConfig) ->
     )
     if worst_s >= min(config.ttl / 3, config.request_timeout):
         return "too-slow", detail
-    is_slow = worst_s >= min(config.ttl / 10, config.request_timeout / 2)
-    return "slow" if is_slow else "latency", detail
+    if worst_s >= min(config.ttl / 10, config.request_timeout / 2):
+        return "slow", detail
+    return "latency", detail
 
 
 def format_seconds(duration: float) -> str:

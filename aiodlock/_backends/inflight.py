@@ -81,7 +81,8 @@ async def retry_request(request: Callable[[float], Awaitable[_T]], timeout: floa
 
     Each attempt is passed the remaining time in seconds.
     """
-    deadline, errors = clock.now() + timeout, RetryErrors()
+    deadline = clock.now() + timeout
+    errors = RetryErrors()
     while True:
         sent_at = clock.now()
         try:

@@ -53,8 +53,11 @@ async def resolve_endpoint(endpoint: Endpoint) -> list[ServerAddress]:
     # Format the addresses with getnameinfo(), which keeps the scope ID of a link-local IPv6 address
     # (the "%eth0" in "fe80::1%eth0"). These flags prevent it from making a blocking DNS lookup.
     flags = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
-    ips = dict.fromkeys(socket.getnameinfo(record[4], flags)[0] for record in records)
-    return [ServerAddress(endpoint, ip) for ip in ips]
+    ips = []
+    for *_, socket_address in records:
+        ip, _port = socket.getnameinfo(socket_address, flags)
+        ips.append(ip)
+    return [ServerAddress(endpoint, ip) for ip in dict.fromkeys(ips)]
 
 
 class AddressRotation:
@@ -136,11 +139,9 @@ async def probe_servers(
         results = await asyncio.gather(*map(probe, addresses), return_exceptions=True)
         families: dict[bool, list[_T | BaseException]] = {}
         for address, result in zip(addresses, results, strict=True):
-            families.setdefault(":" in address.ip, []).append(result)
-        return max(
-            families.values(),
-            key=lambda family: sum(not isinstance(result, TransientError) for result in family),
-        )
+            is_ipv6 = ":" in address.ip
+            families.setdefault(is_ipv6, []).append(result)
+        return max(families.values(), key=_count_successes)
 
     outcomes: list[_T | TransientError] = []
     for results in await asyncio.gather(*map(probe_endpoint, dict.fromkeys(endpoints))):
@@ -149,3 +150,7 @@ async def probe_servers(
                 raise result
             outcomes.append(result)
     return outcomes
+
+
+def _count_successes(results: Iterable[object]) -> int:
+    return sum(1 for result in results if not isinstance(result, TransientError))

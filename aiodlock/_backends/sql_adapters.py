@@ -342,5 +342,6 @@ class RecordedStatement:
 
 
 def _is_database_error(error: Exception) -> bool:
-    drivers = ("psycopg.Error", "psycopg2.Error")
-    return _is_instance(error, *drivers, "sqlalchemy.exc.DBAPIError", "django.db.Error")
+    return _is_instance(
+        error, "psycopg.Error", "psycopg2.Error", "sqlalchemy.exc.DBAPIError", "django.db.Error"
+    )

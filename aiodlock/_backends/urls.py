@@ -64,7 +64,9 @@ class Endpoint(NamedTuple):
     port: int
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        if ":" in self.host:
+            return f"[{self.host}]:{self.port}"
+        return f"{self.host}:{self.port}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +159,8 @@ def normalize_url(url: object) -> str:
         url = url.render_as_string(hide_password=False)
     # A URL that was read from a file usually ends with a newline.
     text = str(url).strip()
-    if not (scheme := _SCHEME_PATTERN.match(text)):
+    scheme = _SCHEME_PATTERN.match(text)
+    if not scheme:
         if not isinstance(url, str):
             raise TypeError(
                 "The URL must be a string, such as 'redis://host:6379', or a URL object; got "
@@ -198,8 +201,9 @@ def parse_url(url: str, *, default_port: int, example: str) -> ParsedUrl:
             "Invalid URL: the password is masked as '***'. This happens when a SQLAlchemy URL "
             "object is converted with str(). Pass the URL object directly instead."
         )
+    host_list = hosts.split(",") if hosts else []
     try:
-        endpoints = [parse_endpoint(host, default_port) for host in hosts.split(",") if hosts]
+        endpoints = [parse_endpoint(host, default_port) for host in host_list]
     except ValueError as error:
         raise make_url_error(f"{error}; {_ENCODING_HINT}", example) from None
     pairs = parse_qsl(query, keep_blank_values=True)
@@ -246,7 +250,8 @@ def parse_endpoint(text: str, default_port: int) -> Endpoint:
 def parse_ensemble_url(url: str, *, default_port: int, example: str) -> ParsedUrl:
     """Parse an etcd or ZooKeeper URL. A scheme that ends with "s" enables TLS."""
     parsed = parse_url(url, default_port=default_port, example=example)
-    if not parsed.endpoints or any(host[:1] in ("", "/") for host, _ in parsed.endpoints):
+    has_missing_host = any(not host or host.startswith("/") for host, _ in parsed.endpoints)
+    if not parsed.endpoints or has_missing_host:
         raise make_url_error("a host is missing", example)
     if parsed.password and not parsed.user:
         raise make_url_error("it has a password but no user name", example)
@@ -312,15 +317,16 @@ def _load_tls_files(
 ) -> ssl.SSLContext:
     import ssl
 
+    ca_option, cert_option, key_option = names
     ca_file, cert_file, key_file = map(url.options.get, names)
     if key_file and not cert_file:
-        raise url.make_option_error(names[2], f"can only be used together with {names[1]!r}")
+        raise url.make_option_error(key_option, f"can only be used together with {cert_option!r}")
     url.check_files_exist(names)
-    name = names[0]
+    name = ca_option
     try:
         context = ssl.create_default_context(cafile=ca_file)
         if cert_file:
-            name = names[1]
+            name = cert_option
             # Always pass `password`, even if it is empty. Otherwise, if the key is encrypted,
             # OpenSSL would prompt for the password on the terminal.
             context.load_cert_chain(cert_file, key_file, password=key_password)

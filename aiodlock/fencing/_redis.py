@@ -207,8 +207,11 @@ class RedisFence:
             TypeError, ValueError: An argument is invalid.
             redis.RedisError: The server did not respond, or returned an error.
         """
-        key = f"{self._prefix}once:{{{validate_name(name).translate(_ESCAPES)}}}"
-        ttl_ms = 0 if ttl is None else round(validate_ttl("ttl", ttl) * 1000)  # 0 is no expiry.
+        escaped_name = validate_name(name).translate(_ESCAPES)
+        key = f"{self._prefix}once:{{{escaped_name}}}"
+        ttl_ms = 0  # 0 is no expiry.
+        if ttl is not None:
+            ttl_ms = round(validate_ttl("ttl", ttl) * 1000)
         return bool(await self._run_script(_CLAIM_ONCE_SCRIPT, key, _generate_request_id(), ttl_ms))
 
     async def _run_script(self, script: str, key: str, *arguments: CommandArg) -> Any:

@@ -59,16 +59,17 @@ async def execute_on_primary(client: Redis, command: str, *arguments: Any) -> An
             return await client.parse_response(connection, command)
 
     retry = client.get_retry()
-    return await (
-        retry.call_with_retry(execute, lambda _: asyncio.sleep(0)) if retry else execute()
-    )
+    if retry:
+        return await retry.call_with_retry(execute, lambda _: asyncio.sleep(0))
+    return await execute()
 
 
 @asynccontextmanager
 async def _borrow_primary_connection(pool: Any) -> AsyncIterator[Connection]:
     monitor = _monitors.get(pool)
     if monitor is None or monitor.loop is not asyncio.get_running_loop():
-        monitor = _monitors[pool] = _PooledMonitor(pool.sentinel_manager, pool.service_name)
+        monitor = _PooledMonitor(pool.sentinel_manager, pool.service_name)
+        _monitors[pool] = monitor
     # Look up the primary before taking a connection from the pool, so that no connection is tied up
     # while waiting for the Sentinels.
     address = await monitor.resolve_primary()

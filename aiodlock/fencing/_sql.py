@@ -110,10 +110,10 @@ class SqlFence:
             # only the first schema, so it could create an empty table there that hides the existing
             # table in a later schema.
             is_postgres = "?" not in adapter.placeholders
-            if is_postgres and await adapter.fetch_one(
-                _TABLE_EXISTS_SQL.format(*adapter.placeholders), (table,)
-            ):
-                continue
+            if is_postgres:
+                exists_query = _TABLE_EXISTS_SQL.format(*adapter.placeholders)
+                if await adapter.fetch_one(exists_query, (table,)):
+                    continue
             await adapter.fetch_one(statement, ())
             if is_postgres:
                 await _warn_if_other_roles_have_access(adapter, table)
@@ -234,13 +234,14 @@ _NO_TRANSACTION_MESSAGE: Final = (
 
 async def _warn_if_other_roles_have_access(adapter: SqlAdapter, table: str) -> None:
     row = await adapter.fetch_one(build_other_roles_sql(adapter.placeholders[0]), (table,))
-    if row and row[0]:
+    other_roles = row[0] if row else None
+    if other_roles:
         _log.warning(
             "The new fence table %s is also accessible to these roles: %s. A role that can modify "
             "the table can let stale writes through or block valid ones. Revoke access from any "
             "role that does not need the table.",
             table,
-            row[0],
+            other_roles,
         )
 
 

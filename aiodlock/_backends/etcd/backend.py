@@ -53,7 +53,8 @@ _T = TypeVar("_T")
 _CONCURRENCY_LIMITS: Final = {"acquire": 24, "extend": 4, "release": 64, "other": 4}
 # How often a waiter that is far from the front of a lock's queue rereads the queue from etcd. The
 # first interval applies while the client is watching etcd for deleted keys, the second otherwise.
-_LIST_INTERVAL_S, _UNWATCHED_LIST_INTERVAL_S = 6.0, 1.0
+_LIST_INTERVAL_S: Final = 6.0
+_UNWATCHED_LIST_INTERVAL_S: Final = 1.0
 # A waiter's last attempt before `wait_timeout` expires has little time, so it can time out even if
 # etcd is healthy. If etcd replied "lock is held" less than this many seconds before that attempt,
 # the client reports that the lock is held instead of reporting a connection error.
@@ -86,10 +87,9 @@ class _LocalWaiters:
         """
         if contender.is_far_from_head(max_age_s):
             return True
-        revisions = (other.revision for other in self.contenders.values())
-        return bool(contender.predecessors) and any(
-            0 < other < contender.revision for other in revisions
-        )
+        if not contender.predecessors:
+            return False
+        return any(0 < other.revision < contender.revision for other in self.contenders.values())
 
 
 class EtcdBackend(SupportsQueue[EtcdContender]):
@@ -130,7 +130,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
 
     def remove_waiter(self, token: str) -> None:
         super().remove_waiter(token)
-        if (name := self._names_by_token.pop(token, None)) is not None:
+        name = self._names_by_token.pop(token, None)
+        if name is not None:
             contenders = self._local_waiters[name].contenders
             self._watcher.unregister(contenders.pop(token))
             if not contenders:
@@ -144,21 +145,26 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         waiter_ttl_ms: int,
         timeout: float,
     ) -> Granted | Refused:
-        name, token, requested_at = acquisition.name, acquisition.token, clock.now()
-        contender = acquisition.backend_state = acquisition.backend_state or self._create_contender(
-            name, token
-        )
-        local_waiters, waiter = _LocalWaiters(), self._waiters.get(token)
+        name = acquisition.name
+        token = acquisition.token
+        requested_at = clock.now()
+        contender = acquisition.backend_state or self._create_contender(name, token)
+        acquisition.backend_state = contender
+        local_waiters = _LocalWaiters()
+        waiter = self._waiters.get(token)
         if waiter is not None:
             local_waiters = self._local_waiters.setdefault(name, local_waiters)
-            local_waiters.contenders[token], self._names_by_token[token] = contender, name
+            local_waiters.contenders[token] = contender
+            self._names_by_token[token] = name
         self._watcher.unregister(contender)
-        acquisition.needs_release = acquisition.was_sent = True
+        acquisition.needs_release = True
+        acquisition.was_sent = True
         poll = partial(self._poll, contender, local_waiters, ttl_ms / 1000, waiter_ttl_ms / 1000)
         try:
             result = await self._request("acquire", name, poll, timeout)
         except ConnectError:
-            acquisition.needs_release = acquisition.was_sent = contender.needs_release
+            acquisition.needs_release = contender.needs_release
+            acquisition.was_sent = contender.needs_release
             local_waiters.refused_at = -math.inf
             raise
         except TransientError:
@@ -191,27 +197,29 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         async with contender.mutex:
             if contender.is_abandoned:
                 raise TransientError("the client has already stopped trying to acquire the lock")
-            if is_queued := await contender.keep_alive(waiter_ttl):
+            is_queued = await contender.keep_alive(waiter_ttl)
+            if is_queued:
                 self._watcher.ensure_running()
-            if local_waiters.last_refusal and local_waiters.can_skip_listing(
-                contender, _LIST_INTERVAL_S if self.is_subscribed else _UNWATCHED_LIST_INTERVAL_S
-            ):
-                return local_waiters.last_refusal._replace(
-                    queue_position=len(contender.predecessors) - 1
-                )
+            if local_waiters.last_refusal:
+                max_age_s = _LIST_INTERVAL_S if self.is_subscribed else _UNWATCHED_LIST_INTERVAL_S
+                if local_waiters.can_skip_listing(contender, max_age_s):
+                    queue_position = len(contender.predecessors) - 1
+                    return local_waiters.last_refusal._replace(queue_position=queue_position)
             if not is_queued and not local_waiters.last_refusal:
+                result = await contender.try_acquire(ttl)
                 first_result = await self._convert_and_cache_result(
-                    await contender.try_acquire(ttl), contender, local_waiters
+                    result, contender, local_waiters
                 )
                 if isinstance(first_result, Granted) or not waiter_ttl:
                     return first_result
             self._watcher.ensure_running()
-            predecessors, seen_revision = contender.predecessors, contender.seen_revision
+            predecessors = contender.predecessors
+            seen_revision = contender.seen_revision
             result = await contender.acquire_or_enqueue(ttl, waiter_ttl)
-            if predecessors and all(
-                entry.key != predecessors[-1].key for entry in contender.predecessors
-            ):
-                self._watcher.expect_deletion_event(predecessors[-1], seen_revision)
+            if predecessors:
+                nearest = predecessors[-1]
+                if all(entry.key != nearest.key for entry in contender.predecessors):
+                    self._watcher.expect_deletion_event(nearest, seen_revision)
             return await self._convert_and_cache_result(result, contender, local_waiters)
 
     async def _convert_and_cache_result(
@@ -267,7 +275,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         cooldown_until: float | None = None,
         retry: bool = True,
     ) -> ReleaseResult:
-        name, contender = acquisition.name, acquisition.get_backend_state()
+        name = acquisition.name
+        contender = acquisition.get_backend_state()
 
         async def release() -> ReleaseResult:
             async with contender.mutex:
@@ -282,13 +291,15 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         async def attempt(timeout: float) -> ReleaseResult:
             deadline = clock.now() + timeout
             is_cooldown = cooldown_until is not None and cooldown_until > clock.now()
-            if not is_cooldown and await contender.try_release_in_batch(
-                self._delete_batcher, timeout
-            ):
-                return ReleaseResult(True, None, was_retried=False)
+            if not is_cooldown:
+                removed = await contender.try_release_in_batch(self._delete_batcher, timeout)
+                if removed:
+                    return ReleaseResult(True, None, was_retried=False)
             return await self._request("release", name, release, deadline - clock.now())
 
-        return await (retry_request(attempt, timeout) if retry else attempt(timeout))
+        if retry:
+            return await retry_request(attempt, timeout)
+        return await attempt(timeout)
 
     async def force_release(
         self, name: str, token: str, *, is_shared: bool, timeout: float
@@ -357,7 +368,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         has been reached, the request waits for its turn for at most half of `timeout`. This leaves
         the other half for etcd to respond.
         """
-        limiter, deadline = self._limiters[category], clock.now() + timeout
+        limiter = self._limiters[category]
+        deadline = clock.now() + timeout
         try:
             async with asyncio.timeout(timeout / 2):
                 await limiter.acquire()
@@ -365,7 +377,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             raise TransientError(
                 "timed out waiting for earlier requests to etcd to finish"
             ) from None
-        request = (self._polls if category == "acquire" else self._requests).start(step())
+        inflight = self._polls if category == "acquire" else self._requests
+        request = inflight.start(step())
         request.add_done_callback(lambda _: limiter.release())
         try:
             return await wait_for_reply(request, deadline - clock.now())

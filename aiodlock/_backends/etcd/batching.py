@@ -47,11 +47,15 @@ class DeleteBatcher:
         try:
             with contextlib.suppress(TransientError, LockError):
                 while keys := list(self._pending)[:_MAX_BATCH_SIZE]:
-                    for key, response in zip(keys, await self._send_batch(keys), strict=True):
-                        self._pending.pop(key).set_result(int(response.get("deleted", 0)) > 0)
+                    responses = await self._send_batch(keys)
+                    for key, response in zip(keys, responses, strict=True):
+                        future = self._pending.pop(key)
+                        existed = int(response.get("deleted", 0)) > 0
+                        future.set_result(existed)
         finally:
             while self._pending:
-                self._pending.popitem()[1].set_result(None)
+                _, future = self._pending.popitem()
+                future.set_result(None)
 
     async def _send_batch(self, keys: list[str]) -> list[Json]:
         if len(keys) == 1:

@@ -20,7 +20,8 @@ from ..._core import clock
 from ..._core.errors import LockError, TransientError
 from ..._core.tasks import cancel_and_wait, create_shared_task
 
-_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S = 0.05, 2.0
+_MIN_RETRY_DELAY_S: Final = 0.05
+_MAX_RETRY_DELAY_S: Final = 2.0
 _MAX_OBSERVED_COOLDOWNS: Final = 10_000
 
 

@@ -108,8 +108,11 @@ class EtcdGateway:
     @property
     def connections_opened(self) -> int:
         """The number of connections opened so far, including any that the next request needs."""
-        http, member = self._http, self._members.current
-        return http.connections_opened + (not http.has_idle_connection(member)) if http else 1
+        if self._http is None:
+            return 1
+        if self._http.has_idle_connection(self._members.current):
+            return self._http.connections_opened
+        return self._http.connections_opened + 1
 
     async def request(self, method: str, body: Json, *, ignore_code: int | None = None) -> Json:
         """Send a request and return its response.
@@ -125,9 +128,8 @@ class EtcdGateway:
         auth_header = await self._authenticate()
         member, response = await self._post(method, auth_header, body)
         if self.url.has_login and _is_auth_token_rejected(response):
-            member, response = await self._post(
-                method, await self._authenticate(stale_header=auth_header), body
-            )
+            auth_header = await self._authenticate(stale_header=auth_header)
+            member, response = await self._post(method, auth_header, body)
             # etcd has just issued a new auth token, so the credentials are valid. If the server
             # rejects the new token too, treat that server as faulty.
             if _is_auth_token_rejected(response):
@@ -158,13 +160,16 @@ class EtcdGateway:
         It does not warn about old etcd versions, because `doctor` reports them as findings.
         """
         gateway = EtcdGateway(self.url, self._tls, request_timeout)
-        gateway._members, gateway._should_check_version = SingleAddressRotation(member), False
+        gateway._members = SingleAddressRotation(member)
+        gateway._should_check_version = False
         return gateway
 
     async def aclose(self) -> None:
         """Close all connections."""
         await cancel_and_wait(self._connect_task)
-        clients, self._http, self._stream_http = (self._http, self._stream_http), None, None
+        clients = (self._http, self._stream_http)
+        self._http = None
+        self._stream_http = None
         for http in filter(None, clients):
             await http.aclose()
 
@@ -182,7 +187,8 @@ class EtcdGateway:
         if not is_due:
             return
         async with self._send_with_failover("/version") as response:
-            version = extract_server_version((await response.read()).decode(errors="replace"))
+            body = await response.read()
+            version = extract_server_version(body.decode(errors="replace"))
         self._checked_member = response.member
         # Another task may have logged the warning while this one waited for the response. Check
         # `_should_check_version` again, so that the warning is not logged twice.
@@ -220,7 +226,8 @@ class EtcdGateway:
         user, password = await self.url.fetch_login()
         login = {"name": user, "password": password}
         member, response = await self._post("auth/authenticate", "", login)
-        return str(self._check_response(member, response, _FAILED_PRECONDITION).get("token", ""))
+        response = self._check_response(member, response, _FAILED_PRECONDITION)
+        return str(response.get("token", ""))
 
     async def _post(self, method: str, auth_header: str, body: Json) -> tuple[ServerAddress, Json]:
         async with self._send_with_failover(f"/v3/{method}", auth_header, body) as response:
@@ -232,15 +239,18 @@ class EtcdGateway:
         if "code" not in response:
             # Compare with `!=` rather than `>`, because the Raft term can go down when a cluster is
             # restored from a backup.
-            if (term := response["header"].get("raft_term", self._raft_term)) != self._raft_term:
+            term = response["header"].get("raft_term", self._raft_term)
+            if term != self._raft_term:
                 self._raft_term = term
                 self.epoch += 1
             return response
-        code, message = response["code"], response["message"]
+        code = response["code"]
+        message = response["message"]
         if code == NOT_FOUND and "lease" not in message:
             # The server did not find the URL path, which means that it does not provide etcd's JSON
             # API. Clear the error code, so that the client fails over to the next server below.
-            code, message = None, f"{message} ({GATEWAY_HINT})"
+            code = None
+            message = f"{message} ({GATEWAY_HINT})"
         elif code == ignore_code:
             return {}
         if code in (_INVALID_ARGUMENT, _PERMISSION_DENIED, OUT_OF_RANGE, _UNAUTHENTICATED):
@@ -261,7 +271,7 @@ class EtcdGateway:
         self, path: str, auth_header: str = "", body: Json | None = None, *, is_stream: bool = False
     ) -> AsyncIterator[Response]:
         """Send a request to the first etcd server that accepts a connection."""
-        http = self._http = self._http or HttpClient(self._tls)
+        http = self._get_or_create_http()
         headers = {**_HEADERS, "Authorization": auth_header} if auth_header else _HEADERS
         failures: list[str] = []
         cause = None
@@ -269,9 +279,10 @@ class EtcdGateway:
             # A watch occupies its connection indefinitely. If new connections may be slow to open,
             # the watch uses a separate pool, so that it does not take an idle connection away from
             # other requests.
-            client, timeout = http, self._member_timeout_s
+            client = http
+            timeout = self._member_timeout_s
             if is_stream and self._connects_in_background:
-                client = self._stream_http = self._stream_http or HttpClient(self._tls)
+                client = self._get_or_create_stream_http()
                 timeout = self._connect_timeout
             elif failure := await self._wait_for_idle_connection(http):
                 failures.append(str(failure))
@@ -304,12 +315,25 @@ class EtcdGateway:
             finally:
                 self._new_connection_users.discard(state)
                 self._connection_freed.set()
+        self._on_all_members_unreachable()
+        raise ConnectError(f"cannot connect to etcd at {'; '.join(failures)}") from cause
+
+    def _get_or_create_http(self) -> HttpClient:
+        if self._http is None:
+            self._http = HttpClient(self._tls)
+        return self._http
+
+    def _get_or_create_stream_http(self) -> HttpClient:
+        if self._stream_http is None:
+            self._stream_http = HttpClient(self._tls)
+        return self._stream_http
+
+    def _on_all_members_unreachable(self) -> None:
         if self.url.has_login:
             # No server is reachable, possibly because the cluster is being recreated. A request
             # that sends the old auth token to the new cluster would hang. Discard the token,
             # so that the next request logs in again.
             self._auth_header = None
-        raise ConnectError(f"cannot connect to etcd at {'; '.join(failures)}") from cause
 
     async def _resolve_member(self, http: HttpClient, state: RequestState) -> None:
         # DNS may return a different etcd server for each lookup. To avoid switching servers all the
@@ -358,12 +382,14 @@ class EtcdGateway:
                 raise TransientError("timed out waiting for a connection") from None
             if connect_task.cancelled():
                 raise TransientError("the client was closed")
-            if connect_task.done() and (error := connect_task.result()):
+            if not connect_task.done():
+                continue
+            if error := connect_task.result():
                 return error
             # Some proxies close every connection after one response, so the pool never gets an idle
             # connection. If the new connection is already closed, stop waiting and let the request
             # open its own connection.
-            if connect_task.done() and not http.is_connected(self._members.current):
+            if not http.is_connected(self._members.current):
                 break
         return None
 
@@ -379,8 +405,10 @@ class EtcdGateway:
 
     async def _connect(self, http: HttpClient, member: ServerAddress) -> TransientError | None:
         """Add an idle connection to the pool by sending a harmless request. Return any error."""
-        timeout, started_at = self._connect_timeout, clock.now()
-        state = self._connect_state = RequestState(member, timeout, is_stream=False)
+        timeout = self._connect_timeout
+        started_at = clock.now()
+        state = RequestState(member, timeout, is_stream=False)
+        self._connect_state = state
         try:
             async with asyncio.timeout(timeout):
                 if not member.ip or member == self._members.current:
@@ -415,13 +443,14 @@ class EtcdGateway:
         # requests in flight so that their callers can retry on another server. If there is no other
         # server, let them keep waiting, because this one may still respond.
         current = self._members.current
+
+        def should_abort(state: RequestState) -> bool:
+            if state is self._connect_state:
+                return False
+            return state.is_done or state.is_stream or state.member != current
+
         for http in filter(None, (self._http, self._stream_http)):
-            http.abort(
-                lambda each: (
-                    each is not self._connect_state
-                    and (each.is_done or each.is_stream or each.member != current)
-                )
-            )
+            http.abort(should_abort)
 
 
 def _describe_failure(state: RequestState, error: BaseException) -> str:

@@ -78,7 +78,8 @@ class EtcdContender:
         self._lock_range = build_prefix_range(f"{path}/")
         self._holder_query = {**self._lock_range, **OLDEST_FIRST, "limit": 1}
         self.mutex = asyncio.Lock()
-        self.revision = self.seen_revision = 0
+        self.revision = 0
+        self.seen_revision = 0
         self.predecessors: list[LockEntry] = []
         self.knows_all_predecessors = False
         self._listed_at = 0.0
@@ -95,7 +96,8 @@ class EtcdContender:
         self._move_counter = itertools.count(1)
         self._delete_future: asyncio.Future[bool | None] | None = None
         self._release_count = 0
-        self.is_abandoned = self._is_released = False
+        self.is_abandoned = False
+        self._is_released = False
 
     @property
     def needs_release(self) -> bool:
@@ -126,17 +128,18 @@ class EtcdContender:
                 raise TransientError("the lock's key was deleted during an etcd leader election")
             return self.make_grant(ttl)
         range_response = response["responses"][0]["response_range"]
-        return QueueStatus(parse_entries(range_response)[0], int(range_response["count"]) - 1)
+        holder = parse_entries(range_response)[0]
+        return QueueStatus(holder, int(range_response["count"]) - 1)
 
     async def keep_alive(self, waiter_ttl: float) -> bool:
         """Keep a waiter's key alive. Return False if the waiter has no key or the key expired."""
         valid_until = clock.now() + round_up_ttl(waiter_ttl) - waiter_ttl / 4
         if self.revision and self.lease is None:
             await self._move_to_new_lease(waiter_ttl, valid_until)
-        elif self.lease is not None and not await self._lease_pool.keep_alive(
-            self.lease, valid_until
-        ):
-            self._clear_key_state()
+        elif self.lease is not None:
+            is_alive = await self._lease_pool.keep_alive(self.lease, valid_until)
+            if not is_alive:
+                self._clear_key_state()
         return await self._replace_outdated_lease(waiter_ttl, valid_until)
 
     async def acquire_or_enqueue(self, ttl: float, waiter_ttl: float) -> Granted | QueueStatus:
@@ -158,11 +161,8 @@ class EtcdContender:
         response = await self._gateway.request("kv/txn", {"success": queries})
         oldest, nearest = (item["response_range"] for item in response["responses"])
         predecessors = parse_entries(nearest)[::-1]
-        if (
-            predecessors
-            and (own_entry := predecessors.pop()).key == self.key
-            and own_entry.revision == self.revision
-        ):
+        own_entry = predecessors.pop() if predecessors else None
+        if own_entry and own_entry.key == self.key and own_entry.revision == self.revision:
             (holder,) = parse_entries(oldest)
             self.predecessors = predecessors
             self.knows_all_predecessors = holder in predecessors
@@ -209,10 +209,11 @@ class EtcdContender:
         If the result is False, the caller must fall back to `release()`.
         """
         if self.revision and not self.is_abandoned and not self.mutex.locked():
-            self.is_abandoned, self._delete_future = True, batcher.delete(self.key)
-        removed = (
-            await wait_for_reply(self._delete_future, timeout) if self._delete_future else None
-        )
+            self._delete_future = batcher.delete(self.key)
+            self.is_abandoned = True
+        removed = None
+        if self._delete_future:
+            removed = await wait_for_reply(self._delete_future, timeout)
         # Either no deletion was queued, or a concurrent call has already handled its result.
         if self._delete_future is None:
             return False
@@ -237,18 +238,19 @@ class EtcdContender:
         if self._is_released:
             return ReleaseResult(False, None, was_retried=True)
         removed = False
-        if (
-            self.revision
-            and cooldown_until is not None
-            and (remaining := cooldown_until - clock.now()) > 0
-        ):
-            removed = await self._move_to_new_lease(remaining, cooldown_until, is_cooldown=True)
-        elif self.revision and (removed := await self._delete_key(self.key)):
-            self._lease_pool.recycle(self.lease)
-            self._clear_key_state()
-        other_holder = (
-            await self._fetch_other_holder() if self._valid_until and not removed else None
-        )
+        if self.revision:
+            now = clock.now()
+            if cooldown_until is not None and cooldown_until > now:
+                remaining = cooldown_until - now
+                removed = await self._move_to_new_lease(remaining, cooldown_until, is_cooldown=True)
+            else:
+                removed = await self._delete_key(self.key)
+                if removed:
+                    self._lease_pool.recycle(self.lease)
+                    self._clear_key_state()
+        other_holder = None
+        if self._valid_until and not removed:
+            other_holder = await self._fetch_other_holder()
         self._is_released = True
         return ReleaseResult(removed, other_holder, was_retried=self._release_count > 1)
 
@@ -259,17 +261,17 @@ class EtcdContender:
         under a placeholder token from `make_cooldown_token()`. To end the cooldown, `self.token`
         must be that placeholder, not the former holder's token.
         """
-        oldest = parse_entries(await self._gateway.request("kv/range", self._holder_query))
+        holder = await self._fetch_holder()
         was_retried = self._release_count > 0
-        if oldest and self.token in (oldest[0].owner, oldest[0].lease_value):
+        if holder and self.token in (holder.owner, holder.lease_value):
             self._release_count += 1
-            removed = await self._delete_key(oldest[0].key)
-            if oldest[0].is_cooldown:
+            removed = await self._delete_key(holder.key)
+            if holder.is_cooldown:
                 # The deleted key had its own etcd lease, which was created for this cooldown.
                 # Revoke the lease now instead of leaving it on the server until it expires.
-                await self._lease_pool.revoke(oldest[0].lease_id)
+                await self._lease_pool.revoke(holder.lease_id)
             return ReleaseResult(removed, None, was_retried)
-        if oldest and oldest[0].key != self.key:
+        if holder and holder.key != self.key:
             await self._delete_key(self.key)
         return ReleaseResult(False, None, was_retried)
 
@@ -280,9 +282,8 @@ class EtcdContender:
     ) -> Json:
         """Create this contender's key, unless a key already exists in the range `unless_exists`."""
         await self._revoke_in_doubt_lease()
-        lease = self._in_doubt_lease = await self._lease_pool.acquire(
-            ttl, _compute_required_lease_expiry(ttl)
-        )
+        lease = await self._lease_pool.acquire(ttl, _compute_required_lease_expiry(ttl))
+        self._in_doubt_lease = lease
         put = {"request_put": {"key": self.key, "lease": lease.id, "value": build_key_payload(0)}}
         txn = {
             "compare": [build_create_revision_condition(unless_exists, 0)],
@@ -292,7 +293,8 @@ class EtcdContender:
         response = await self._gateway.request("kv/txn", txn)
         self._in_doubt_lease = None
         if response.get("succeeded"):
-            self.revision, self.lease = get_revision(response), lease
+            self.revision = get_revision(response)
+            self.lease = lease
         else:
             self._lease_pool.recycle(lease)
         return response
@@ -312,12 +314,13 @@ class EtcdContender:
         if lease is not None and (
             lease.expires_at >= valid_until or lease.ttl_s == round_up_ttl(ttl)
         ):
-            is_stored = (
-                await self._lease_pool.keep_alive(lease, valid_until) and await self._key_exists()
-            )
+            is_alive = await self._lease_pool.keep_alive(lease, valid_until)
+            is_stored = is_alive and await self._key_exists()
         else:
             is_stored = await self._move_to_new_lease(ttl, valid_until)
-        return is_stored and await self._replace_outdated_lease(ttl, valid_until)
+        if not is_stored:
+            return False
+        return await self._replace_outdated_lease(ttl, valid_until)
 
     async def _key_exists(self) -> bool:
         """Return whether the key still exists, using a linearizable read.
@@ -355,11 +358,10 @@ class EtcdContender:
         # lease has been renewed, a former etcd leader that missed the renewal could report too
         # little time, and waiters would end the cooldown early. A cooldown therefore always gets a
         # new lease, which has never been renewed.
-        lease = await (
-            self._lease_pool.grant(ttl)
-            if is_cooldown
-            else self._lease_pool.acquire(ttl, valid_until)
-        )
+        if is_cooldown:
+            lease = await self._lease_pool.grant(ttl)
+        else:
+            lease = await self._lease_pool.acquire(ttl, valid_until)
         old_lease, self.lease = self.lease, None
         key_value = {
             "key": self.key,
@@ -388,12 +390,20 @@ class EtcdContender:
         response = await self._gateway.request("kv/deleterange", {"key": key})
         return int(response.get("deleted", 0)) > 0
 
-    async def _fetch_other_holder(self) -> str | None:
+    async def _fetch_holder(self) -> LockEntry | None:
         oldest = parse_entries(await self._gateway.request("kv/range", self._holder_query))
-        return oldest[0].lease_value if oldest and oldest[0].key != self.key else None
+        return oldest[0] if oldest else None
+
+    async def _fetch_other_holder(self) -> str | None:
+        holder = await self._fetch_holder()
+        if holder and holder.key != self.key:
+            return holder.lease_value
+        return None
 
     def _clear_key_state(self) -> None:
-        self.revision, self.lease, self.predecessors = 0, None, []
+        self.revision = 0
+        self.lease = None
+        self.predecessors = []
 
 
 def _compute_required_lease_expiry(ttl: float) -> float:

@@ -43,12 +43,13 @@ async def diagnose(gateway: EtcdGateway, prefix: str, *, ttl: float, timeout: fl
         timeout / 3 + (gateway.url.connect_timeout or 0),
     )
     unreachable = [str(error) for error in results if isinstance(error, TransientError)]
-    if members := [member for member in results if isinstance(member, EtcdMemberStatus)]:
+    members = [member for member in results if isinstance(member, EtcdMemberStatus)]
+    if members:
         return Diagnosis.from_results(build_findings(members, unreachable, ttl=ttl))
-    failures = [
-        DiagnosticResult("etcd-no-gateway" if GATEWAY_HINT in message else "unreachable", message)
-        for message in unreachable
-    ]
+    failures = []
+    for message in unreachable:
+        finding_id = "etcd-no-gateway" if GATEWAY_HINT in message else "unreachable"
+        failures.append(DiagnosticResult(finding_id, message))
     return Diagnosis(failures, is_reachable=False, includes_latency=True)
 
 
@@ -69,7 +70,8 @@ async def _probe_member(
     request_timeout = timeout / 3 + (cluster_gateway.url.connect_timeout or 0)
     gateway = cluster_gateway.copy_for_member(address, request_timeout)
     request = {"key": build_prefix_range(prefix)["key"], "count_only": True}
-    voters, alarms = 0, []
+    voters = 0
+    alarms = []
     try:
         async with asyncio.timeout(timeout):
             latest = await gateway.request("kv/range", request)
@@ -81,11 +83,12 @@ async def _probe_member(
             # Some etcd versions allow only the root user to make these requests, and a proxy
             # may block them. Locks need neither.
             with contextlib.suppress(PermissionDeniedError, TransientError):
-                members = (await gateway.request("cluster/member/list", {}))["members"]
-                voters = sum(not member.get("isLearner") for member in members)
+                member_list = await gateway.request("cluster/member/list", {})
+                voters = sum(1 for member in member_list["members"] if not member.get("isLearner"))
                 # Read the alarms from the response to a status request. The dedicated request for
                 # listing alarms triggers a bug in old etcd versions (etcd#14419).
-                alarms = (await gateway.request("maintenance/status", {})).get("errors", [])
+                status = await gateway.request("maintenance/status", {})
+                alarms = status.get("errors", [])
     except TimeoutError:
         raise TransientError(f"{address}: no response within {timeout:g} s") from None
     finally:
@@ -110,25 +113,24 @@ def _check_version_and_ttl(
         if not version:
             yield "check-skipped", "version (not reported by /version)"
             continue
-        yield "etcd-old-version" if has_known_bugs(version) else "server", f"etcd {version}"
+        finding_id = "etcd-old-version" if has_known_bugs(version) else "server"
+        yield finding_id, f"etcd {version}"
     if round_up_ttl(ttl) != ttl:
         yield "etcd-whole-seconds", f"a TTL of {ttl:g} s is rounded up to {round_up_ttl(ttl)} s"
 
 
 def _check_quota(members: Sequence[EtcdMemberStatus]) -> Iterator[tuple[str, str]]:
-    fullest = max(members, key=lambda member: member.quota and member.size / member.quota)
+    fullest = max(members, key=lambda member: member.size / member.quota if member.quota else 0)
     if any(member.has_alarm for member in members):
         yield "etcd-quota-full", "the NOSPACE alarm is active"
     elif not fullest.quota:
         yield "check-skipped", "quota (not reported by /metrics)"
     else:
         used = f"{fullest.size / 2**20:.1f} MiB of {fullest.quota / 2**20:.1f} MiB quota used"
-        yield (
-            "etcd-quota-nearly-full"
-            if fullest.size >= _QUOTA_WARNING_RATIO * fullest.quota
-            else "memory",
-            used,
-        )
+        if fullest.size >= _QUOTA_WARNING_RATIO * fullest.quota:
+            yield "etcd-quota-nearly-full", used
+        else:
+            yield "memory", used
     if not fullest.is_compacted:
         yield "etcd-no-compaction", f"never compacted (current revision: {fullest.revision})"
 
@@ -137,8 +139,10 @@ def _check_failover(
     members: Sequence[EtcdMemberStatus], unreachable: Sequence[str]
 ) -> Iterator[tuple[str, str]]:
     voters = members[0].voters
-    yield from (("etcd-member-down", message) for message in unreachable)
-    if (clusters := len({member.cluster_id for member in members})) > 1:
+    for message in unreachable:
+        yield "etcd-member-down", message
+    clusters = len({member.cluster_id for member in members})
+    if clusters > 1:
         yield "etcd-multiple-clusters", f"the URL lists members of {clusters} clusters"
     elif not voters:
         yield "check-skipped", "members and alarms (the request was rejected)"

@@ -28,23 +28,24 @@ async def read_snapshot(
     gateway: EtcdGateway, lease_pool: EtcdLeasePool, path: str, *, include_waiters: bool
 ) -> LockSnapshot:
     """Return the holder and waiters of the lock at `path`."""
-    limit = 1 + _MAX_LISTED_WAITERS * include_waiters
+    limit = 1
+    if include_waiters:
+        limit += _MAX_LISTED_WAITERS
     response = await gateway.request(
         "kv/range", {**build_prefix_range(f"{path}/"), **OLDEST_FIRST, "limit": limit}
     )
-    if not (entries := parse_entries(response)):
+    entries = parse_entries(response)
+    if not entries:
         return LockSnapshot()
     first, *waiter_entries = entries
     fencing_token = first.revision if parse_lock_value(first.lease_value) else None
-    holder = HolderRecord(
-        first.lease_value, await lease_pool.time_to_live(first.lease_id), fencing_token, None
-    )
-    queue = [
-        WaiterRecord(
-            entry.token, entry.waited_s, await lease_pool.time_to_live(entry.lease_id) or 0.0
-        )
-        for entry in waiter_entries
-    ]
+    remaining = await lease_pool.time_to_live(first.lease_id)
+    holder = HolderRecord(first.lease_value, remaining, fencing_token, None)
+    queue = []
+    for entry in waiter_entries:
+        waited_s = entry.waited_s
+        remaining = await lease_pool.time_to_live(entry.lease_id)
+        queue.append(WaiterRecord(entry.token, waited_s, remaining or 0.0))
     return LockSnapshot((holder,), 1, tuple(queue), int(response["count"]) - 1, fencing_token)
 
 
@@ -61,8 +62,10 @@ async def scan_names(
     while True:
         response = await read_page(request)
         keys = [decode_base64(entry.key) for entry in parse_entries(response)]
-        paths = (key.removeprefix(prefix).split("/") for key in keys)
-        names.update(unquote(path[0]) for path in paths if path[0] and len(path) == 2)
+        for key in keys:
+            match key.removeprefix(prefix).split("/"):
+                case [name, _token] if name:
+                    names.add(unquote(name))
         if not response.get("more"):
             return names
         request["key"] = encode_base64(keys[-1] + "\0")

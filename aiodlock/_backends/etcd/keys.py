@@ -63,7 +63,10 @@ class LockEntry(NamedTuple):
         the local clock. Use the result only for display.
         """
         payload_match = _PAYLOAD_PATTERN.fullmatch(self.payload)
-        return max(0.0, time.time() - float(payload_match[1])) if payload_match else 0.0
+        if not payload_match:
+            return 0.0
+        written_at = float(payload_match[1])
+        return max(0.0, time.time() - written_at)
 
 
 def parse_entries(response: Json) -> list[LockEntry]:
@@ -86,9 +89,8 @@ def build_key_payload(sequence: int, *, is_cooldown: bool = False) -> str:
     The value starts with `sequence`, which increases with each update of the key. A transaction can
     therefore compare values to stop a delayed request from overwriting a newer update.
     """
-    return encode_base64(
-        f"{sequence:012} {_COOLDOWN_MARKER if is_cooldown else format(time.time(), '.3f')}"
-    )
+    suffix = _COOLDOWN_MARKER if is_cooldown else f"{time.time():.3f}"
+    return encode_base64(f"{sequence:012} {suffix}")
 
 
 def build_lock_path(prefix: str, name: str) -> str:

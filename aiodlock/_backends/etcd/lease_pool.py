@@ -83,9 +83,11 @@ class EtcdLeasePool:
             # includes the term, so send a request that needs no permissions: look up an arbitrary
             # lease ID.
             await self.time_to_live("1")
+        ttl_s = round_up_ttl(ttl)
+        sent_at = clock.now()
         # The gateway's `epoch` changes whenever etcd elects a leader. Read it before sending the
         # request, so that the lease is treated as outdated if an election happens in the meantime.
-        ttl_s, sent_at, epoch = round_up_ttl(ttl), clock.now(), self._gateway.epoch
+        epoch = self._gateway.epoch
         response = await self._gateway.request("lease/grant", {"TTL": ttl_s})
         return EtcdLease(
             response["ID"], ttl_s, sent_at + ttl_s, epoch, self._gateway.connections_opened

@@ -62,7 +62,8 @@ class Response:
         """Return the whole body."""
         body = bytearray()
         while max(len(body), self._response.content_length or 0) <= _MAX_RESPONSE_BYTES:
-            if not (chunk := await self._response.content.readany()):
+            chunk = await self._response.content.readany()
+            if not chunk:
                 return body
             body += chunk
         raise ValueError(f"the response is larger than {_MAX_RESPONSE_BYTES} bytes")
@@ -92,20 +93,23 @@ class _TrackingConnector(aiohttp.TCPConnector):
 
     async def connect(self, *args: Any, **kwargs: Any) -> aiohttp.connector.Connection:
         connection = await super().connect(*args, **kwargs)
-        if (transport := connection.transport) is None:
+        transport = connection.transport
+        if transport is None:
             connection.close()
             raise ConnectionResetError
         if transport not in self.users:
             for closed in [each for each in self.users if each.is_closing()]:
                 self._abort_transport(closed)
-        self.on_connect[asyncio.current_task()](transport)
+        on_connect = self.on_connect[asyncio.current_task()]
+        on_connect(transport)
         return connection
 
     def abort(self, select: Callable[[RequestState], bool]) -> None:
         """Abort the connections whose most recent request matches the predicate `select`."""
         for transport, state in tuple(self.users.items()):
             if select(state):
-                state.is_aborted |= not state.is_done
+                if not state.is_done:
+                    state.is_aborted = True
                 self._abort_transport(transport)
 
     def _abort_transport(self, transport: asyncio.Transport) -> None:
@@ -194,8 +198,10 @@ class HttpClient:
             state.is_connection_new = previous is None
             if previous is not None and previous.task() is not task:
                 state.timeout = reuse_timeout
-            connector.users[transport], state.may_be_sent = state, True
-            self.connections_opened += state.is_connection_new
+            connector.users[transport] = state
+            state.may_be_sent = True
+            if state.is_connection_new:
+                self.connections_opened += 1
             now = asyncio.get_running_loop().time()
             limit.reschedule(None if state.is_stream else now + state.timeout)
 
@@ -261,5 +267,6 @@ def describe_error(error: BaseException) -> str:
     if isinstance(error, aiohttp.ServerDisconnectedError | ConnectionResetError):
         return f"the connection was closed ({TLS_HINT})"
     if isinstance(error, aiohttp.ClientResponseError):
-        return f"invalid HTTP response: {' '.join(error.message.split())[:120]}"
+        message = " ".join(error.message.split())
+        return f"invalid HTTP response: {message[:120]}"
     return str(error)

@@ -81,10 +81,13 @@ class DeletionWatcher:
             wake()
 
     def unregister(self, contender: EtcdContender) -> None:
-        if contender.predecessors and contender in self._waiters_by_predecessor.get(
-            contender.predecessors[-1].key, ()
-        ):
-            del self._waiters_by_predecessor[contender.predecessors[-1].key]
+        if not contender.predecessors:
+            return
+        key = contender.predecessors[-1].key
+        if key in self._waiters_by_predecessor:
+            registered, _ = self._waiters_by_predecessor[key]
+            if registered is contender:
+                del self._waiters_by_predecessor[key]
 
     def expect_deletion_event(self, entry: LockEntry, seen_revision: int) -> None:
         """Check that the watch still works, after a poll finds that `entry` was deleted.
@@ -111,12 +114,15 @@ class DeletionWatcher:
                     await self._read_stream()
         finally:
             was_subscribed = self.is_subscribed
-            self._timeout, self._start_revision, self._response_due_at = None, math.inf, math.inf
+            self._timeout = None
+            self._start_revision = math.inf
+            self._response_due_at = math.inf
             self._deleted.clear()
         waiters, self._waiters_by_predecessor = self._waiters_by_predecessor, {}
-        for contender, wake in waiters.values() if was_subscribed else ():
-            contender.predecessors = []
-            wake()
+        if was_subscribed:
+            for contender, wake in waiters.values():
+                contender.predecessors = []
+                wake()
         # A new watch cannot start until this task finishes, so this sleep delays the next attempt.
         await asyncio.sleep(_RETRY_DELAY_S)
 
@@ -138,12 +144,17 @@ class DeletionWatcher:
         }
         self._deleted.update(deleted)
         while len(self._deleted) > _MAX_REMEMBERED_DELETIONS:
-            self._start_revision = max(self._start_revision, self._deleted.popitem(last=False)[1])
+            _, forgotten_revision = self._deleted.popitem(last=False)
+            self._start_revision = max(self._start_revision, forgotten_revision)
         if response.get("created"):
             self._start_revision = get_revision(response)
-        for key in tuple(self._waiters_by_predecessor if response.get("created") else deleted):
+            keys_to_recheck = tuple(self._waiters_by_predecessor)
+        else:
+            keys_to_recheck = tuple(deleted)
+        for key in keys_to_recheck:
             if key in self._waiters_by_predecessor:
-                self.register(*self._waiters_by_predecessor.pop(key))
+                contender, wake = self._waiters_by_predecessor.pop(key)
+                self.register(contender, wake)
 
     def _is_deleted(self, entry: LockEntry) -> bool:
         return self._deleted.get(entry.key, 0) > entry.revision

@@ -107,7 +107,8 @@ class RequestBatcher:
 
     @property
     def is_connecting(self) -> bool:
-        return self._connection is None and not (self._send_task is None or self._send_task.done())
+        is_sending = self._send_task is not None and not self._send_task.done()
+        return self._connection is None and is_sending
 
     async def execute(self, calls: Sequence[ProcedureCall], timeout: float) -> list[CallResult]:
         """Return each call's reply or error, waiting at most `timeout` seconds in total."""
@@ -144,7 +145,8 @@ class RequestBatcher:
         """Send `calls` with the next request, connecting first if necessary."""
         for call in calls:
             is_holder = call.operation not in ("acquire", "inspect") and not call.is_large
-            (self._holder_calls if is_holder else self._other_calls).append(call)
+            queue = self._holder_calls if is_holder else self._other_calls
+            queue.append(call)
         if self._send_task is None or self._send_task.done():
             self._send_task = create_shared_task(self._send_all(), name="aiodlock request")
 
@@ -195,8 +197,10 @@ class RequestBatcher:
 
     async def _send_batch(self) -> None:
         batch = self._inflight_calls
-        while len(batch) < MAX_BATCH_SIZE and (queue := self._holder_calls or self._other_calls):
-            if not (call := queue.popleft()).future.done():
+        while len(batch) < MAX_BATCH_SIZE and (self._holder_calls or self._other_calls):
+            queue = self._holder_calls or self._other_calls
+            call = queue.popleft()
+            if not call.future.done():
                 batch.append(call)
                 if call.is_large:
                     break
@@ -213,16 +217,23 @@ class RequestBatcher:
         self._reply_count += 1
         *replies, results = json.loads(response)
         for call, reply in zip(batch, replies, strict=True):
-            if reply == ["blocked"]:
-                call.on_skipped()
-                queue = self._holder_calls if call.operation == "extend" else self._other_calls
-                queue.append(call)
-                continue
-            call.on_reply(["cached", results[call.key]] if reply == ["cached"] else reply)
-            if not self.is_subscribed and len(reply) > 2:
-                for message in reply[2] or ():
-                    self._listener.on_notification(message)
+            self._handle_reply(call, reply, results)
         batch.clear()
+
+    def _handle_reply(self, call: ProcedureCall, reply: list[Any], results: Any) -> None:
+        if reply == ["blocked"]:
+            call.on_skipped()
+            queue = self._holder_calls if call.operation == "extend" else self._other_calls
+            queue.append(call)
+            return
+        if reply == ["cached"]:
+            call.on_reply(["cached", results[call.key]])
+            return
+        call.on_reply(reply)
+        if not self.is_subscribed and len(reply) > 2:
+            notifications = reply[2] or ()
+            for message in notifications:
+                self._listener.on_notification(message)
 
     async def _execute_rows(self, rows: object, *, skip_locked: bool) -> str:
         self._warning = None
@@ -250,7 +261,9 @@ class RequestBatcher:
             retry_after=self._request_timeout,
             retry_interval=self._request_timeout,
         )
-        self._connection, self.is_pooled, self._fetch = session
+        self._connection = session.connection
+        self.is_pooled = session.is_pooled
+        self._fetch = session.fetch
         # Listeners must ignore the connection that asyncpg passes to them. If a tracing agent has
         # wrapped our connection in a proxy, asyncpg passes the unwrapped object.
         connection = session.connection
@@ -281,7 +294,8 @@ class RequestBatcher:
             fetch = functools.partial(connection.fetchval, statement)
         else:
             await connection.execute(f"SET statement_timeout = {timeout_ms}")
-            fetch = (await connection.prepare(statement, name=self._channel)).fetchval
+            prepared = await connection.prepare(statement, name=self._channel)
+            fetch = prepared.fetchval
         return _Session(connection, is_pooled, fetch)
 
     async def _subscribe(self) -> None:
@@ -297,7 +311,8 @@ class RequestBatcher:
 
     def _drop_connection(self, connection: Any) -> None:
         if connection is self._connection:
-            self._connection, self.is_subscribed = None, False
+            self._connection = None
+            self.is_subscribed = False
             if connection is not None:
                 connection.terminate()
                 self._listener.on_notifications_missed()

@@ -78,7 +78,8 @@ class PostgresDatabase:
         """Return an object for the same database that shares no mutable state with this one."""
         database = copy.copy(self)
         url = dataclasses.replace(self._url, tls=copy.copy(self._url.tls))
-        database._url, database._should_warn = url, False  # noqa: SLF001 - the same class
+        database._url = url  # noqa: SLF001 - the same class
+        database._should_warn = False  # noqa: SLF001 - the same class
         return database
 
     async def connect(self) -> Any:
@@ -106,7 +107,10 @@ class PostgresDatabase:
         return await self._connect_to_any_host()
 
     async def _connect_to_any_host(self) -> Any:
-        user, password = await self.credentials.fetch() if self.credentials else (None, None)
+        user = None
+        password = None
+        if self.credentials:
+            user, password = await self.credentials.fetch()
         connect = functools.partial(self._connect_to_host, user=user or None, password=password)
         hosts = self._hosts
         try:
@@ -130,7 +134,7 @@ class PostgresDatabase:
         async def connect(ip: str | None) -> Any:
             return await asyncpg.connect(
                 url,
-                ssl=tls and tls.current,
+                ssl=tls.current if tls else None,
                 statement_cache_size=0,
                 loop=AsyncpgLoopProxy(ip),
                 **login,
@@ -147,9 +151,8 @@ class PostgresDatabase:
         # A host name can resolve to several addresses, and the server may not listen on them all.
         # Prefer the errors from addresses that responded, so that "connection refused" does not
         # hide a more useful error such as a wrong password.
-        raise _combine_errors(
-            [failure for failure in errors if not isinstance(failure, OSError)] or errors
-        )
+        server_errors = [failure for failure in errors if not isinstance(failure, OSError)]
+        raise _combine_errors(server_errors or errors)
 
     async def pin_schema(self, connection: Any) -> None:
         """Look up and remember which schema contains the lock tables, unless it is already known.
@@ -168,7 +171,8 @@ class PostgresDatabase:
         connection = None
         try:
             async with asyncio.timeout(timeout):
-                yield (connection := await self.connect())
+                connection = await self.connect()
+                yield connection
         except Exception as error:
             raise translate_error(error, "") from error
         finally:
@@ -183,10 +187,11 @@ class PostgresDatabase:
         `pg_backend_pid()`. A pooler in session mode keeps the same process, so the result is always
         True if the URL has `pooler=session`.
         """
-        pid = connection.get_server_pid()
-        return self._url.is_session_pooler or pid == await connection.fetchval(
-            "SELECT pg_backend_pid()"
-        )
+        pid: int = connection.get_server_pid()
+        if self._url.is_session_pooler:
+            return True
+        backend_pid: int = await connection.fetchval("SELECT pg_backend_pid()")
+        return backend_pid == pid
 
 
 def translate_error(error: BaseException, name: str) -> PermissionDeniedError | TransientError:
@@ -221,10 +226,10 @@ def translate_error(error: BaseException, name: str) -> PermissionDeniedError | 
             "a file needed to connect to PostgreSQL was not found; check the Unix socket path and "
             "the 'sslrootcert', 'sslcert' and 'sslkey' URL parameters"
         )
+    elif isinstance(error, TimeoutError):
+        translated = TransientError("request timed out")
     else:
-        translated = TransientError(
-            "request timed out" if isinstance(error, TimeoutError) else message
-        )
+        translated = TransientError(message)
     translated.__cause__ = error.original_error if isinstance(error, TransientError) else error
     return translated
 
@@ -240,9 +245,8 @@ def _combine_errors(errors: Sequence[Exception]) -> Exception:
     return a `ConnectionError`, so that the failure is treated as temporary.
     """
     translated = [translate_error(error, "") for error in errors]
-    if len(errors) == 1 or all(
-        isinstance(failure, PermissionDeniedError) for failure in translated
-    ):
+    all_denied = all(isinstance(failure, PermissionDeniedError) for failure in translated)
+    if len(errors) == 1 or all_denied:
         return errors[0]
     return ConnectionError("; ".join(dict.fromkeys(map(str, translated))))
 

@@ -12,10 +12,22 @@ def _ignore_late_tls_reply(protocol: Any) -> Any:
     While connecting, asyncpg asks the server whether it supports TLS. In asyncpg versions before
     0.32, a reply that arrives after cancellation makes the event loop log an `InvalidStateError`.
     """
-    if (reply := getattr(protocol, "on_data", None)) is not None:
-        receive = protocol.data_received
-        protocol.data_received = lambda data: None if reply.done() else receive(data)
+    reply = getattr(protocol, "on_data", None)
+    if reply is None:
+        return protocol
+    receive = protocol.data_received
+
+    def receive_unless_late(data: bytes) -> None:
+        if not reply.done():
+            receive(data)
+
+    protocol.data_received = receive_unless_late
     return protocol
+
+
+def _retrieve_exception(future: asyncio.Future[Any]) -> None:
+    if not future.cancelled():
+        future.exception()
 
 
 class AsyncpgLoopProxy:
@@ -50,5 +62,5 @@ class AsyncpgLoopProxy:
         future that nothing awaits. If that future failed, asyncio would log the message.
         """
         future = self._loop.create_future()
-        future.add_done_callback(lambda done: done.cancelled() or done.exception())
+        future.add_done_callback(_retrieve_exception)
         return future

@@ -28,8 +28,11 @@ from ..urls import (
 _EXAMPLE_URL: Final = "postgresql://user:password@host:5432/database?sslmode=require"
 _TLS_FILES: Final = ("sslrootcert", "sslcert", "sslkey")
 _TLS_OPTIONS: Final = (
-    *(*_TLS_FILES, "sslpassword", "sslcrl"),
-    *("ssl_min_protocol_version", "ssl_max_protocol_version"),
+    *_TLS_FILES,
+    "sslpassword",
+    "sslcrl",
+    "ssl_min_protocol_version",
+    "ssl_max_protocol_version",
 )
 # libpq features that asyncpg lacks, with the values that allow connecting without them.
 _MISSING_FEATURES: Final = {
@@ -40,13 +43,33 @@ _MISSING_FEATURES: Final = {
 }
 _SUPPORTED_OPTIONS: Final = (
     *_TLS_OPTIONS,
-    *("host", "port", "dbname", "database", "user", "password", "passfile", "service"),
-    *("sslmode", "sslnegotiation", "target_session_attrs", "krbsrvname", "gsslib"),
+    "host",
+    "port",
+    "dbname",
+    "database",
+    "user",
+    "password",
+    "passfile",
+    "service",
+    "sslmode",
+    "sslnegotiation",
+    "target_session_attrs",
+    "krbsrvname",
+    "gsslib",
     # asyncpg sends the following options to the server as session settings.
-    *("application_name", "options", "search_path", "timezone", "jit"),
-    *("statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout"),
+    "application_name",
+    "options",
+    "search_path",
+    "timezone",
+    "jit",
+    "statement_timeout",
+    "lock_timeout",
+    "idle_in_transaction_session_timeout",
     # asyncpg does not recognize the following options, so this module handles them itself.
-    *("ssl", "channel_binding", "pooler", *_MISSING_FEATURES),
+    "ssl",
+    "channel_binding",
+    "pooler",
+    *_MISSING_FEATURES,
 )
 # The names that JDBC and pg8000 use for supported options.
 _ALIASES: Final = {
@@ -153,13 +176,15 @@ def _parse_options(url: ParsedUrl) -> dict[str, str]:
         # If the URL has both `ssl` and `sslmode`, then `sslmode` takes precedence, as in JDBC.
         # However, overriding `ssl=verify-ca` or `ssl=verify-full` could silently turn off
         # certificate verification, so raise an error if `sslmode` contradicts either of them.
-        is_overridden = options.setdefault("sslmode", options["ssl"]) != options["ssl"]
+        options.setdefault("sslmode", options["ssl"])
+        is_overridden = options["sslmode"] != options["ssl"]
         if is_overridden and mode.startswith("verify"):
             raise url.make_option_error("ssl", "contradicts 'sslmode'; remove one of them")
     for name, choices in _CHOICES.items():
         variable = _ENVIRONMENT.get(name, "")
         source = "" if name in options else f"(set by {variable}) "
-        if value := options.get(name) or os.environ.get(variable, ""):
+        value = options.get(name) or os.environ.get(variable, "")
+        if value:
             options[name] = value.replace("_", "-")
             if options[name] not in choices:
                 raise url.make_option_error(name, f"{source}must be {' or '.join(choices)}")
@@ -183,10 +208,12 @@ def _configure_tls(
         needing_tls.append("ssl")
     if requires_channel_binding:
         needing_tls.append("channel_binding")
-    if needing_tls and options.setdefault("sslmode", "require") in _OPTIONAL_TLS_MODES:
-        raise url.make_option_error(
-            needing_tls[0], "requires TLS; set sslmode to require, verify-ca or verify-full"
-        )
+    if needing_tls:
+        options.setdefault("sslmode", "require")
+        if options["sslmode"] in _OPTIONAL_TLS_MODES:
+            raise url.make_option_error(
+                needing_tls[0], "requires TLS; set sslmode to require, verify-ca or verify-full"
+            )
     if "sslkey" in options and not options.get("sslcert", os.environ.get("PGSSLCERT")):
         raise url.make_option_error("sslkey", "can only be used together with 'sslcert'")
     root = options.get("sslrootcert", os.environ.get("PGSSLROOTCERT"))
@@ -229,11 +256,13 @@ def _get_hosts(url: ParsedUrl, options: dict[str, str]) -> Iterator[str]:
     """
     endpoints = url.endpoints or (Endpoint("", 0),)
     try:
-        ports = [parse_endpoint(f":{port}", 0).port for port in options.pop("port", "").split(",")]
+        port_texts = options.pop("port", "").split(",")
+        ports = [parse_endpoint(f":{port}", 0).port for port in port_texts]
         if "host" in options:
             if len(endpoints) == 1 and not any(ports):
                 ports = [endpoints[0].port]
-            endpoints = tuple(map(_parse_host_option, options.pop("host").split(",")))
+            host_texts = options.pop("host").split(",")
+            endpoints = tuple(map(_parse_host_option, host_texts))
     except ValueError as error:
         raise make_url_error(f"in the query, {error}", _EXAMPLE_URL) from None
     for (host, own_port), shared_port in zip(endpoints, itertools.cycle(ports)):

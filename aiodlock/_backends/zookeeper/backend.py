@@ -98,7 +98,8 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             acquisition.token, self._requests, self._wake_waiter
         )
         acquisition.backend_state = contender
-        acquisition.was_sent = acquisition.needs_release = True
+        acquisition.was_sent = True
+        acquisition.needs_release = True
         if refused := contender.poll_from_cache(waiter_ttl_ms):
             return refused
         request = contender.acquire(
@@ -187,22 +188,32 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         name_prefix = get_literal_prefix(pattern)
 
         async def list_children(path: str) -> list[str]:
-            request = protocol.pack_get_children(self._url.path + path or "/")
+            full_path = self._url.path + path
+            request = protocol.pack_get_children(full_path or "/")
             reply = await self._send_read_request(name_prefix, request, timeout)
-            return [f"{path}/{child}" for child in reply.read_strings()] if reply else []
+            children = reply.read_strings() if reply else []
+            return [f"{path}/{child}" for child in children]
 
         is_exact = self._uses_exact_paths
-        root = self._prefix if is_exact else f"/{self._container_prefix}"
-        start = root + (name_prefix if is_exact else _escape_znode_name(name_prefix))
+        if is_exact:
+            root = self._prefix
+            start = root + name_prefix
+        else:
+            root = f"/{self._container_prefix}"
+            start = root + _escape_znode_name(name_prefix)
         siblings = await list_children(start.rpartition("/")[0])
         pending = sorted((path for path in siblings if path.startswith(start)), reverse=True)
         names: set[str] = set()
         while pending and len(names) <= limit:
-            batch = [pending.pop() for _ in pending[-LIST_CONCURRENCY:]]
+            batch_size = min(len(pending), LIST_CONCURRENCY)
+            batch = [pending.pop() for _ in range(batch_size)]
             async for path, children in read_in_batches(batch, list_children):
                 others = [child for child in children if not parse_znode(child[len(path) + 1 :])]
-                if len(others) < len(children) and (is_exact or path.endswith("}")):
-                    name = path[len(root) :] if is_exact else unquote(path[len(root) : -1])
+                is_in_use = len(others) < len(children)
+                if is_in_use and (is_exact or path.endswith("}")):
+                    name = path.removeprefix(root)
+                    if not is_exact:
+                        name = unquote(name.removesuffix("}"))
                     names |= filter_names([name], pattern)
                 if is_exact:  # The name of a lock can contain slashes.
                     pending += others
@@ -291,7 +302,8 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         """Fetch the credentials again. If they have changed, log in with them and return True."""
         try:
             sessions = tuple(self._iter_live_sessions())
-            return any([await session.refresh_login() for session in sessions])
+            changed = [await session.refresh_login() for session in sessions]
+            return any(changed)
         except protocol.RequestDeniedError:
             return False
 
@@ -340,9 +352,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         return session
 
     def _get_or_create_any_session(self) -> ZooKeeperSession:
-        return next(self._iter_live_sessions(), None) or self._get_or_create_session(
-            _DEFAULT_TTL_MS
-        )
+        if session := next(self._iter_live_sessions(), None):
+            return session
+        return self._get_or_create_session(_DEFAULT_TTL_MS)
 
     def _iter_live_sessions(self) -> Iterator[ZooKeeperSession]:
         return (session for session in self._sessions.values() if not session.has_ended)
@@ -369,11 +381,12 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             elif session.may_have_orphans:
                 self._requests.start(self._delete_orphaned_znodes(session))
         loop = asyncio.get_running_loop()
-        self._cleanup_timer = (
-            loop.call_later(_CLEANUP_INTERVAL_S, self._clean_up_periodically, context=Context())
-            if self._sessions
-            else None
-        )
+        if self._sessions:
+            self._cleanup_timer = loop.call_later(
+                _CLEANUP_INTERVAL_S, self._clean_up_periodically, context=Context()
+            )
+        else:
+            self._cleanup_timer = None
 
     async def _delete_orphaned_znodes(self, session: ZooKeeperSession) -> None:
         """Delete the session's znodes that do not belong to any current acquisition.
@@ -381,16 +394,18 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         This cleanup does not count as using the session, so it does not keep an idle session open.
         If the session is closed before the cleanup succeeds, the server deletes the znodes itself.
         """
-        if (future := session.send_if_connected(protocol.GET_EPHEMERALS)) and (
-            reply := await future
-        ):
+        future = session.send_if_connected(protocol.GET_EPHEMERALS)
+        if future is None:
+            return
+        if reply := await future:
             znode_prefixes = {
                 contender.znode_prefix
                 for queue in self._queues.values()
                 for contender in queue.contenders
             }
             for path in reply.read_strings():
-                owner, marker, _ = path.rpartition("/")[2].rpartition(SEQUENCE_MARKER)
+                _, _, znode_name = path.rpartition("/")
+                owner, marker, _ = znode_name.rpartition(SEQUENCE_MARKER)
                 if owner + marker not in znode_prefixes:
                     session.send_if_connected(protocol.pack_delete(path))
 

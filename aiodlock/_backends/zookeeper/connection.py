@@ -20,11 +20,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import math
 import random
 import struct
 from collections import deque
-from typing import Final
+from typing import Final, NamedTuple
 
 from ..._core import clock
 from ..._core.errors import TransientError
@@ -41,17 +40,24 @@ from .protocol import RequestDeniedError, ZooKeeperConnection
 # - 1/12 of the timeout covers the interval between pings.
 # - 1/4 of the timeout covers the delay before a ping reaches the ZooKeeper leader. That delay is at
 #   most half of the server's `tickTime`, and a session timeout is at least twice `tickTime`.
-_PING_LAG_RATIO, _LEASE_RATIO = 1 / 4, 2 / 3
+_PING_LAG_RATIO: Final = 1 / 4
+_LEASE_RATIO: Final = 2 / 3
 # These ratios apply when the server has capped the session timeout at its `maxSessionTimeout`. That
 # setting is 20 times `tickTime` by default, and aiodlock assumes that it is at least 4 times
 # `tickTime`. A ping reaches the leader within half of `tickTime`, which is then at most 1/8 of the
 # timeout. The safety margin can therefore shrink to 1/4, leaving 3/4 of the timeout for the TTL.
-_CAPPED_PING_LAG_RATIO, _CAPPED_LEASE_RATIO = 1 / 8, 3 / 4
+_CAPPED_PING_LAG_RATIO: Final = 1 / 8
+_CAPPED_LEASE_RATIO: Final = 3 / 4
 _PINGS_PER_TIMEOUT: Final = 16
 _MAX_TIMEOUT_MS: Final = 0x7FFFFFFF
 _CLOSE_TIMEOUT_S: Final = 1.0
 _MAX_LOGINS: Final = 8
 _NO_SESSION: Final = bytes(8) + protocol.pack_fields(bytes(16))
+
+
+class _Ping(NamedTuple):
+    sent_at: float
+    replied_at: float
 
 
 class ZooKeeperSession:
@@ -91,7 +97,7 @@ class ZooKeeperSession:
         # A lower bound on the time when the ZooKeeper leader last heard from this session.
         self._confirmed_at = 0.0
         # For each recent ping, the time when it was sent and the time when its reply arrived.
-        self._pings: deque[tuple[float, float]] = deque(maxlen=_PINGS_PER_TIMEOUT)
+        self._pings: deque[_Ping] = deque(maxlen=_PINGS_PER_TIMEOUT)
 
     @property
     def is_connecting(self) -> bool:
@@ -116,8 +122,9 @@ class ZooKeeperSession:
         """
         now = clock.now()
         ratio = _CAPPED_PING_LAG_RATIO if self.is_timeout_capped else _PING_LAG_RATIO
-        while self._pings and self._pings[0][1] + self.timeout_ms * ratio / 1000 <= now:
-            self._confirmed_at = self._pings.popleft()[0]
+        lag_s = self.timeout_ms * ratio / 1000
+        while self._pings and self._pings[0].replied_at + lag_s <= now:
+            self._confirmed_at = self._pings.popleft().sent_at
         return min(
             clock.compute_deadline(now, ttl_ms),
             clock.compute_deadline(self._confirmed_at, self.timeout_ms),
@@ -155,12 +162,14 @@ class ZooKeeperSession:
         """Fetch the credentials again. If they have changed, log in with them and return True."""
         if not await self._fetch_login():
             return False
-        await (await self.ensure_connected()).request(protocol.pack_auth(*self._logins[-1]))
+        connection = await self.ensure_connected()
+        await connection.request(protocol.pack_auth(*self._logins[-1]))
         return True
 
     async def _fetch_login(self) -> bool:
         """Add the current credentials to `_logins`, and return whether they are new."""
-        if (login := await self.url.fetch_login()) in self._logins:
+        login = await self.url.fetch_login()
+        if login in self._logins:
             return False
         self._logins.append(login)
         return True
@@ -243,7 +252,9 @@ class ZooKeeperSession:
         # The session expires if reconnecting takes too long. Limit each attempt to a fifth of the
         # session timeout, so that there is time to try other servers. However, always allow an
         # attempt at least as much time as an ordinary request.
-        max_s = min(DEFAULT_CONNECT_TIMEOUT_S, self.timeout_ms / 5000 or math.inf)
+        max_s = DEFAULT_CONNECT_TIMEOUT_S
+        if self.timeout_ms:
+            max_s = min(max_s, self.timeout_ms / 5000)
         if len(self.servers) > 1:
             max_s = clock.compute_backoff(attempt, initial_s=self._request_timeout, max_s=max_s)
         return max(self._request_timeout, max_s)
@@ -258,7 +269,9 @@ class ZooKeeperSession:
         This is at most a fifth of the session timeout. If the server stops responding, the client
         then still has time to connect to another server before the session expires.
         """
-        return min(self._request_timeout, self.timeout_ms / 5000 or self._request_timeout)
+        if not self.timeout_ms:
+            return self._request_timeout
+        return min(self._request_timeout, self.timeout_ms / 5000)
 
     async def _connect_to_server(self, server: ServerAddress, timeout_s: float) -> None:
         """Connect to `server`. If the server reports that the session expired, set `has_ended`."""
@@ -287,7 +300,8 @@ class ZooKeeperSession:
                 return
             await connection.request(protocol.SYNC)
             connection.read_timeout_s = self._compute_reply_timeout()
-            self._connection, self._last_error = connection, None
+            self._connection = connection
+            self._last_error = None
             connection.closed.add_done_callback(lambda _: self._start_connecting())
             self._ping(connection)
         finally:
@@ -299,20 +313,23 @@ class ZooKeeperSession:
         # rejects them if its own zxid is lower. A server that has lost its data restarts its zxid
         # from zero, so it can reject those clients indefinitely. We send zero instead, and follow
         # the handshake with a sync request to make sure that the server is up to date.
-        sent_at, requested_ms = clock.now(), min(self._requested_timeout_ms, _MAX_TIMEOUT_MS)
+        sent_at = clock.now()
+        requested_ms = min(self._requested_timeout_ms, _MAX_TIMEOUT_MS)
         connect_request = (
             struct.pack(">iqi", 0, 0, self.timeout_ms or requested_ms) + self._credentials + b"\0"
         )
         reply = await connection.handshake(connect_request)
         assert reply is not None
-        _, timeout_ms = reply.read_int(), reply.read_int()
+        reply.read_int()  # Skip the protocol version.
+        timeout_ms = reply.read_int()
         if timeout_ms <= 0:
             self.has_ended = True
             return
-        self._credentials = reply.read_bytes(8) + protocol.pack_fields(
-            reply.read_bytes(reply.read_int())
-        )
-        self.timeout_ms = min(timeout_ms, self.timeout_ms or timeout_ms)
+        session_id = reply.read_bytes(8)
+        password = reply.read_bytes(reply.read_int())
+        self._credentials = session_id + protocol.pack_fields(password)
+        if not self.timeout_ms or timeout_ms < self.timeout_ms:
+            self.timeout_ms = timeout_ms
         # A successful handshake proves that the ZooKeeper leader has heard from this session since
         # `sent_at`. The pings sent before the handshake are no longer needed as proof.
         self._confirmed_at = sent_at
@@ -327,10 +344,11 @@ class ZooKeeperSession:
 
         def on_pong(future: protocol.ReplyFuture) -> None:
             if future.exception() is None:
-                self._pings.append((sent_at, clock.now()))
+                self._pings.append(_Ping(sent_at, clock.now()))
 
         if not connection.closed.done():
-            sent_at, delay = clock.now(), self.timeout_ms / 1000 / _PINGS_PER_TIMEOUT
+            sent_at = clock.now()
+            delay = self.timeout_ms / 1000 / _PINGS_PER_TIMEOUT
             connection.request(protocol.PING).add_done_callback(on_pong)
             asyncio.get_running_loop().call_later(delay, self._ping, connection)
 

@@ -74,7 +74,8 @@ class ZooKeeperContender:
         The cached queue is used only if it is recent and this waiter is already watching the znode
         directly ahead of it.
         """
-        queue, znode = self.queue, self._znode
+        queue = self.queue
+        znode = self._znode
         if queue is None or znode is None or self._predecessor is None or queue.is_stale:
             return None
         index = queue.find_index(znode)
@@ -96,7 +97,8 @@ class ZooKeeperContender:
             queue = self.queue
             if queue is None or queue.session.has_ended:
                 self.detach_from_queue()
-                self.attach_to_queue(queue := await get_or_create_queue())
+                queue = await get_or_create_queue()
+                self.attach_to_queue(queue)
             expiry_ms = waiter_ttl_ms
             try:
                 result = await self._attempt_acquire(queue, ttl_ms, may_wait=waiter_ttl_ms > 0)
@@ -104,10 +106,14 @@ class ZooKeeperContender:
                     expiry_ms = ttl_ms
                 return result
             finally:
-                self.expire_at(0 if self.is_abandoned else clock.now() + expiry_ms / 1000)
+                if self.is_abandoned:
+                    self.expire_at(0)
+                else:
+                    self.expire_at(clock.now() + expiry_ms / 1000)
 
     async def extend(self, ttl_ms: int) -> float | NotOwned:
-        queue, znode = self.queue, self._znode
+        queue = self.queue
+        znode = self._znode
         if queue is None or znode is None or queue.session.has_ended:
             return NotOwned(None)
         connection = await queue.session.ensure_connected()
@@ -135,11 +141,13 @@ class ZooKeeperContender:
         if queue is None:
             return ReleaseResult(False, None, self._delete_was_sent)
         async with self._mutex:
-            had_znode, was_retried = self._znode is not None, self._delete_was_sent
+            had_znode = self._znode is not None
+            was_retried = self._delete_was_sent
             removed = await self._delete_znode()
             if removed or not had_znode or queue.session.has_ended:
                 return ReleaseResult(removed, None, was_retried)
-            holder = await _fetch_holder(queue, await queue.session.ensure_connected())
+            connection = await queue.session.ensure_connected()
+            holder = await _fetch_holder(queue, connection)
             return ReleaseResult(False, holder, was_retried)
 
     def attach_to_queue(self, queue: LockQueue) -> None:
@@ -153,7 +161,9 @@ class ZooKeeperContender:
             self.queue.session.znode_owners.discard(self)
         if self._timer is not None:
             self._timer.cancel()
-        self.queue = self._znode = self._timer = None
+        self.queue = None
+        self._znode = None
+        self._timer = None
         self.is_in_doubt = False
 
     def expire_at(self, when: float) -> None:
@@ -196,16 +206,15 @@ class ZooKeeperContender:
                     return _make_refusal(queue, -1)
             deadline = queue.session.compute_deadline(ttl_ms)
             czxid = await self._create_or_verify_znode(queue, connection, ttl_ms)
-            if (index := await self._locate_in_queue(queue, connection)) is None:
+            index = await self._locate_in_queue(queue, connection)
+            if index is None:
                 continue
             if index == 0 and czxid is not None:
                 return Granted(tokens.format_lock_value(self._token, czxid), czxid, deadline)
-            if index > 0 and (
-                refused := await self._watch_predecessor_or_leave(
-                    queue, connection, index, may_wait
-                )
-            ):
-                return refused
+            if index > 0:
+                refused = await self._watch_predecessor_or_leave(queue, connection, index, may_wait)
+                if refused:
+                    return refused
             self._predecessor = None
         raise TransientError("the client has already stopped trying to acquire the lock")
 
@@ -246,8 +255,10 @@ class ZooKeeperContender:
                 "the lock has run out of ZooKeeper sequence numbers. The numbers are reset, and "
                 "the lock can be acquired again, once no client holds it or is waiting for it"
             )
-        if (index := queue.find_index(self._znode)) is None:
-            self._znode, self.is_in_doubt = None, True
+        index = queue.find_index(self._znode)
+        if index is None:
+            self._znode = None
+            self.is_in_doubt = True
         return index
 
     async def _watch_predecessor_or_leave(
@@ -284,12 +295,13 @@ class ZooKeeperContender:
     ) -> int | None:
         create = functools.partial(protocol.pack_create, is_private=queue.session.url.has_login)
         parent_mode = protocol.PERSISTENT if queue.is_persistent else protocol.CONTAINER
-        container_future = (
-            None if queue.container_exists else connection.request(create(queue.path, parent_mode))
-        )
+        container_future = None
+        if not queue.container_exists:
+            container_future = connection.request(create(queue.path, parent_mode))
         self._create_count += 1
         self.znode_prefix = f"{self._token}|{ttl_ms}|{self._create_count}{SEQUENCE_MARKER}"
-        self.is_in_doubt, self._delete_was_sent = True, False
+        self.is_in_doubt = True
+        self._delete_was_sent = False
         create_future = connection.request(
             create(f"{queue.path}/{self.znode_prefix}", protocol.EPHEMERAL_SEQUENTIAL)
         )
@@ -299,7 +311,11 @@ class ZooKeeperContender:
             if create_future.done() and isinstance(create_future.exception(), RequestDeniedError):
                 self.is_in_doubt = False
         reply = await create_future
-        self._znode = parse_znode(reply.read_string().rpartition("/")[2]) if reply else None
+        if reply:
+            _, _, znode_name = reply.read_string().rpartition("/")
+            self._znode = parse_znode(znode_name)
+        else:
+            self._znode = None
         self.is_in_doubt = False
         queue.container_exists = reply is not None
         if reply:
@@ -308,7 +324,8 @@ class ZooKeeperContender:
         if container_future is not None and await container_future is None:
             # The parent path given in the URL may not exist yet, so create any missing parts of it.
             parts = queue.path.split("/")
-            for path in ("/".join(parts[:depth]) for depth in range(2, len(parts))):
+            for depth in range(2, len(parts)):
+                path = "/".join(parts[:depth])
                 # Check whether this ancestor exists before creating it. If the ZooKeeper user lacks
                 # permission to create znodes at this level, a create request fails even for an
                 # existing znode.
@@ -330,7 +347,8 @@ class ZooKeeperContender:
             queue.session.znode_owners.add(self)
         elif self._create_count and not self._delete_was_sent:
             queue.session.may_have_orphans = True
-        self._predecessor, self.is_in_doubt = None, False
+        self._predecessor = None
+        self.is_in_doubt = False
 
     def _is_own_znode(self, znode: LockZnode) -> bool:
         # A znode from another library, such as kazoo, has no owner token. To force-release it, the
@@ -339,17 +357,19 @@ class ZooKeeperContender:
 
     async def _delete_znode(self) -> bool:
         """Delete the znode, and return whether it existed."""
-        queue, existed = self.queue, False
+        queue = self.queue
+        existed = False
         if queue is not None and not queue.session.has_ended and (self._znode or self.is_in_doubt):
             connection = await queue.session.ensure_connected()
             if self.is_in_doubt:
                 await self._find_znode_after_lost_reply(queue, connection)
             if znode := self._znode:
-                self._znode, self.is_in_doubt, self._delete_was_sent = None, True, True
-                existed = (
-                    await connection.request(protocol.pack_delete(queue.build_znode_path(znode)))
-                    is not None
-                )
+                self._znode = None
+                self.is_in_doubt = True
+                self._delete_was_sent = True
+                path = queue.build_znode_path(znode)
+                reply = await connection.request(protocol.pack_delete(path))
+                existed = reply is not None
                 queue.discard(znode)
         self.detach_from_queue()
         return existed

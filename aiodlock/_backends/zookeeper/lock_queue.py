@@ -64,11 +64,13 @@ def parse_znode(name: str) -> LockZnode | None:
     name_match = _ZNODE_PATTERN.fullmatch(name)
     if name_match is None:
         return None
+    owner, sequence_text = name_match.groups()
     # If the server's counter overflows, sequence numbers become negative. Convert them to unsigned
     # numbers, so that they sort last.
-    sequence = int(name_match[2]) % 2**32
-    if owner_match := _OWNER_PATTERN.fullmatch(name_match[1]):
-        return LockZnode(sequence, name, owner_match[1], int(owner_match[2]) / 1000)
+    sequence = int(sequence_text) % 2**32
+    if owner_match := _OWNER_PATTERN.fullmatch(owner):
+        token, ttl_ms = owner_match.groups()
+        return LockZnode(sequence, name, token, int(ttl_ms) / 1000)
     return LockZnode(sequence, name, name, None)
 
 
@@ -102,11 +104,14 @@ class LockQueue:
 
     def find_index(self, znode: LockZnode) -> int | None:
         index = bisect.bisect_left(self.znodes, znode)
-        return index if self.znodes[index : index + 1] == [znode] else None
+        if index < len(self.znodes) and self.znodes[index] == znode:
+            return index
+        return None
 
     def discard(self, znode: LockZnode) -> None:
         """Remove a znode that the server has reported as deleted."""
-        if (index := self.find_index(znode)) is not None:
+        index = self.find_index(znode)
+        if index is not None:
             del self.znodes[index]
 
     async def refresh(self, connection: ZooKeeperConnection) -> None:
@@ -117,11 +122,11 @@ class LockQueue:
         # Concurrent callers receive the same reply, so only the first caller parses it.
         elif reply is not self._last_reply:
             known = {znode.name: znode for znode in self.znodes}
-            parsed = (
-                known.get(name) or parse_znode(name) for name in copy.copy(reply).read_strings()
-            )
+            names = copy.copy(reply).read_strings()
+            parsed = (known.get(name) or parse_znode(name) for name in names)
             self.znodes = sorted(filter(None, parsed))
-        self._last_reply, self.listed_at = reply, clock.now()
+        self._last_reply = reply
+        self.listed_at = clock.now()
 
     async def read_snapshot(self, *, include_waiters: bool) -> LockSnapshot:
         """Return the lock's holder and waiters.
@@ -138,23 +143,23 @@ class LockQueue:
             await self.refresh(connection)
             if not self.znodes:
                 return LockSnapshot()
-            if reply := await connection.request(
-                protocol.pack_exists(self.build_znode_path(self.znodes[0]))
-            ):
+            holder_path = self.build_znode_path(self.znodes[0])
+            if reply := await connection.request(protocol.pack_exists(holder_path)):
                 stat = reply.read_stat()
                 break
         holder_znode, *waiter_znodes = self.znodes
         listed = waiter_znodes[:_MAX_LISTED_WAITERS] if include_waiters else []
-        for znode, future in [
-            (znode, connection.request(protocol.pack_exists(self.build_znode_path(znode))))
+        futures = [
+            connection.request(protocol.pack_exists(self.build_znode_path(znode)))
             for znode in listed
-        ]:
+        ]
+        for znode, future in zip(listed, futures, strict=True):
             if reply := await future:
                 waited = max(0.0, time.time() - reply.read_stat().ctime_ms / 1000)
                 queue.append(WaiterRecord(znode.token, waited, znode.ttl_s))
-        fencing_token = (
-            stat.czxid if stat and holder_znode.build_lease_value() != holder_znode.token else None
-        )
+        fencing_token = None
+        if stat and holder_znode.build_lease_value() != holder_znode.token:
+            fencing_token = stat.czxid
         holder = HolderRecord(
             holder_znode.build_lease_value(fencing_token or 0),
             holder_znode.ttl_s,

@@ -19,13 +19,30 @@ from typing import Final, NamedTuple, cast
 from ..._core import clock
 from ..._core.errors import TransientError
 
-# Opcodes and create modes.
-_DELETE, _EXISTS, _GET_DATA, _GET_CHILDREN, _SYNC, _GET_EPHEMERALS = 2, 3, 4, 8, 9, 103
-_SET_ACL, _PING, _CREATE, _CREATE_CONTAINER, _AUTH, _CLOSE = 7, 11, 15, 19, 100, -11
-PERSISTENT, EPHEMERAL_SEQUENTIAL, CONTAINER = 0, 3, 4
-_ANY_VERSION, _ALL_PERMISSIONS = -1, 31
+# Opcodes.
+_DELETE: Final = 2
+_EXISTS: Final = 3
+_GET_DATA: Final = 4
+_SET_ACL: Final = 7
+_GET_CHILDREN: Final = 8
+_SYNC: Final = 9
+_PING: Final = 11
+_CREATE: Final = 15
+_CREATE_CONTAINER: Final = 19
+_AUTH: Final = 100
+_GET_EPHEMERALS: Final = 103
+_CLOSE: Final = -11
+
+# Create modes.
+PERSISTENT: Final = 0
+EPHEMERAL_SEQUENTIAL: Final = 3
+CONTAINER: Final = 4
+
+_ANY_VERSION: Final = -1
+_ALL_PERMISSIONS: Final = 31
 _RESERVED_XIDS: Final = {_PING: -2, _AUTH: -4}
-_WATCH_XID, _NODE_DELETED = -1, 2
+_WATCH_XID: Final = -1
+_NODE_DELETED: Final = 2
 
 PATH_PATTERN: Final = re.compile(r"(/(?!\.\.?(/|$))[ -.0-~\xa0-\ud7ff\uf900-\uffef]+)*")
 """Matches a valid ZooKeeper path, except that the root must be written as "" instead of "/"."""
@@ -117,7 +134,9 @@ def pack_touch(path: str, *, is_private: bool) -> bytes:
 
 def _build_acl(is_private: bool) -> tuple[int | str, ...]:
     """Return an ACL that gives full access to the current user if `is_private`, else to anyone."""
-    return (1, _ALL_PERMISSIONS, *(("auth", "") if is_private else ("world", "anyone")))
+    if is_private:
+        return (1, _ALL_PERMISSIONS, "auth", "")
+    return (1, _ALL_PERMISSIONS, "world", "anyone")
 
 
 def pack_exists(path: str) -> bytes:
@@ -155,7 +174,8 @@ class ReplyReader:
         self._offset = 0
 
     def read_bytes(self, size: int) -> bytes:
-        start, self._offset = self._offset, self._offset + size
+        start = self._offset
+        self._offset += size
         if not start <= self._offset <= len(self._message):
             raise TransientError("the server's response is not a valid ZooKeeper message")
         return self._message[start : self._offset]
@@ -164,7 +184,8 @@ class ReplyReader:
         return int.from_bytes(self.read_bytes(4), signed=True)
 
     def read_string(self) -> str:
-        return self.read_bytes(max(0, self.read_int())).decode(errors="replace")
+        size = max(0, self.read_int())
+        return self.read_bytes(size).decode(errors="replace")
 
     def read_strings(self) -> list[str]:
         return [self.read_string() for _ in range(self.read_int())]
@@ -232,10 +253,13 @@ class ZooKeeperConnection(asyncio.Protocol):
         self._transport.abort()
         if self._timer is not None:
             self._timer.cancel()
-        for future in (*(future for _, future in self._pending), *self._coalesced.values()):
+        for _, future in self._pending:
+            _fail_future(future, TransientError(reason))
+        for future in self._coalesced.values():
             _fail_future(future, TransientError(reason))
         while self.watches:
-            self.watches.popitem()[1](False)
+            _, watcher = self.watches.popitem()
+            watcher(False)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -260,15 +284,24 @@ class ZooKeeperConnection(asyncio.Protocol):
             self.abort(str(error))
 
     def _handle_reply(self, reply: ReplyReader) -> None:
-        xid, code = None, 0
-        if not self._pending or self._pending[0][0] is not None:
+        expected_xid = None
+        is_handshake = False
+        if self._pending:
+            expected_xid, _ = self._pending[0]
+            is_handshake = expected_xid is None
+        if is_handshake:
+            xid = None
+            code = 0
+        else:
             xid, code = struct.unpack(">i8xi", reply.read_bytes(16))
         if xid == _WATCH_XID:
-            event, _ = reply.read_int(), reply.read_int()
-            if watcher := self.watches.pop(reply.read_string(), None):
+            event = reply.read_int()
+            reply.read_int()  # Skip the session's state.
+            path = reply.read_string()
+            if watcher := self.watches.pop(path, None):
                 watcher(event == _NODE_DELETED)
             return
-        if not self._pending or self._pending[0][0] != xid:
+        if not self._pending or xid != expected_xid:
             raise TransientError("the server sent an unexpected response")
         if code and code not in _NO_EFFECT_CODES and code not in _DENIED_MESSAGES:
             # Errors such as "session expired" and "session moved" end up here. Raising an exception
@@ -290,7 +323,8 @@ class ZooKeeperConnection(asyncio.Protocol):
 
     def _enqueue_with_xid(self, request: bytes, future: ReplyFuture) -> ReplyFuture:
         self._last_xid = self._last_xid % 0x7FFFFFFF + 1
-        xid = _RESERVED_XIDS.get(int.from_bytes(request[:4]), self._last_xid)
+        opcode = int.from_bytes(request[:4])
+        xid = _RESERVED_XIDS.get(opcode, self._last_xid)
         return self._enqueue(pack_fields(xid) + request, xid, future)
 
     def _enqueue(self, message: bytes, xid: int | None, future: ReplyFuture) -> ReplyFuture:
