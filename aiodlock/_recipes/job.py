@@ -59,10 +59,12 @@ class Job:
         self.request_timeout = options.request_timeout
         # `run_work` cancels a run after `max_hold`. The lease outlasts the time that the run then
         # has for its cleanup by one TTL, so that the lock is still held while the run exits.
-        self._max_hold = max_hold = options.max_hold
+        max_hold = options.max_hold
+        self._max_hold = max_hold
         if max_hold is not None:
             options = options._replace(max_hold=max_hold + STOP_GRACE_S + options.ttl)
-        options, policy = options._replace(is_standby=True), RefusalCallbackPolicy(self._on_refused)
+        options = options._replace(is_standby=True)
+        policy = RefusalCallbackPolicy(self._on_refused)
         self.lock = Lock(get_runtime, name, options, policy)
         self._work = adapt_to_take_lease(
             work, "run_job()", "one argument (the lease) or no arguments", 0
@@ -92,7 +94,8 @@ class Job:
         self.has_succeeded = False
         try:
             async with self.lock as lease:
-                self._has_connected, controller = True, get_controller(lease)
+                self._has_connected = True
+                controller = get_controller(lease)
                 if clock.now() < self._pending_cooldown_until:
                     controller.set_cooldown(self._pending_cooldown_until)
                 else:
@@ -119,8 +122,9 @@ class Job:
         """
         with contextlib.ExitStack() as stack:
             if overdue_after is not None:
-                call_later = asyncio.get_running_loop().call_later
-                stack.callback(call_later(overdue_after, self._warn_overdue, overdue_after).cancel)
+                loop = asyncio.get_running_loop()
+                timer = loop.call_later(overdue_after, self._warn_overdue, overdue_after)
+                stack.callback(timer.cancel)
             outcome = await run_work(
                 lease, self._work, must_keep_lease=must_keep_lease, max_hold=self._max_hold
             )

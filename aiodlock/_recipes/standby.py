@@ -58,7 +58,8 @@ class AccessDeniedBackoff:
         its initial delay.
         """
         if clock.now() >= self._log_after:
-            self._log_after, self._denials = clock.now() + _DENIED_LOG_INTERVAL_S, 0
+            self._log_after = clock.now() + _DENIED_LOG_INTERVAL_S
+            self._denials = 0
             fields = {"lock_name": self._name}
             _log.error("Access to %r was denied; retrying: %s", self._name, error, extra=fields)
         await asyncio.sleep(compute_delay(_DENIED_BACKOFF, self._denials))
@@ -109,7 +110,8 @@ class CooldownShortener:
             nothing left to do, because the cooldown is over or will end on time by itself.
         """
         snapshot = await get_inspector(self._lock).fetch_snapshot()
-        holder, now = next(iter(snapshot.holders), None), clock.now()
+        holder = next(iter(snapshot.holders), None)
+        now = clock.now()
         if holder is None or not tokens.is_cooldown(holder.value):
             self._cooldown_value = None
             return math.inf
@@ -125,7 +127,8 @@ class CooldownShortener:
             age = holder.held_for or 0.0
             if snapshot.votes or age + ttl_left <= self._every + self._lock.ttl:
                 age = 0.0
-            self._cooldown_value, self._due_at = holder.value, now - age + self._every
+            self._cooldown_value = holder.value
+            self._due_at = now - age + self._every
         due_in = max(0.0, self._due_at - now)
         if ttl_left <= due_in + COOLDOWN_TOLERANCE_S:
             return math.inf

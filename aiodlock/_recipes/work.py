@@ -62,7 +62,9 @@ async def run_work(
         wait_for_exit: Waits, without a time limit, for the cancelled task of `work` to end. If the
             calling task is cancelled meanwhile, it returns the error instead of raising it.
     """
-    controller, started_at, cancelled = get_controller(lease), clock.now(), None
+    controller = get_controller(lease)
+    started_at = clock.now()
+    cancelled = None
 
     async def call_work() -> None:
         await work(lease)
@@ -81,19 +83,23 @@ async def run_work(
         RepeatedCancellation(work_task, lease.name, lambda: controller.protected_until)
         cancelled = await wait_for_exit(work_task) or cancelled
     was_lost = controller.lost_reason not in (None, LostReason.CLOSED)
-    if was_lost and (caller := asyncio.current_task()) and caller.cancelling() > 1:
+    caller = asyncio.current_task()
+    has_several_cancellations = caller is not None and caller.cancelling() > 1
+    if was_lost and has_several_cancellations:
         # The loss accounts for one cancellation. Any other takes precedence, so the caller's block
         # will not report the loss.
         log_lease_lost(controller.make_lost_error())
     error = _get_task_error(work_task)
     if has_timed_out:
         timeout_error = TimeoutError(f"Timed out after max_hold={max_hold:g} s")
-        timeout_error.__cause__, error = error, timeout_error
+        timeout_error.__cause__ = error
+        error = timeout_error
     is_interrupted = waiter.has_cancelled_task and cancelled is not None
+    is_expected_cancellation = is_interrupted and isinstance(error, asyncio.CancelledError)
     if isinstance(error, LeaseLostError) and not controller.is_active:
         # `work` stopped because it noticed that the lease was lost. That is not a job failure.
         is_interrupted = True
-    elif error is not None and not (is_interrupted and isinstance(error, asyncio.CancelledError)):
+    elif error is not None and not is_expected_cancellation:
         fields = controller.log_fields
         _log.error("Job %r failed: %s", lease.name, error, exc_info=error, extra=fields)
         controller.emit_job_failed(error)

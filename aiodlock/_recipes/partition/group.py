@@ -61,7 +61,10 @@ def compute_quota(item_count: int, member_count: int, member_index: int) -> int:
 
     If the items cannot be divided evenly, the members with the lowest indexes each get one extra.
     """
-    return item_count // member_count + (member_index < item_count % member_count)
+    quota, remainder = divmod(item_count, member_count)
+    if member_index < remainder:
+        return quota + 1
+    return quota
 
 
 def list_members_by_age(snapshot: LockSnapshot) -> list[HolderRecord]:

@@ -80,13 +80,13 @@ class ItemSource:
 
     async def _fetch_items(self) -> dict[str, Lock]:
         provider = self._provider
-        return self._group.make_item_locks(
-            provider if isinstance(provider, Collection) else await provider()
-        )
+        items = provider if isinstance(provider, Collection) else await provider()
+        return self._group.make_item_locks(items)
 
     async def reload_periodically(self) -> None:
         """Reload the list every `refresh_interval`, and whenever `reload_requested` is set."""
-        name, task = self._group.name, asyncio.current_task()
+        name = self._group.name
+        task = asyncio.current_task()
         assert task is not None
         while True:
             previous_locks = self.locks
@@ -111,9 +111,9 @@ class ItemSource:
             # - The change was found by a periodic reload, not by a requested one.
             # - The list became shorter. This member may now release items, and the other members
             #   need the new list to take them over.
-            if self.locks is not previous_locks and (
-                not was_requested or len(self.locks) < len(previous_locks)
-            ):
+            has_changed = self.locks is not previous_locks
+            is_shorter = len(self.locks) < len(previous_locks)
+            if has_changed and (not was_requested or is_shorter):
                 self._announcement_requested.set()
 
     async def announce_changes(self) -> None:
@@ -123,7 +123,8 @@ class ItemSource:
         which is long enough for every member to notice. If the lock cannot be acquired, the other
         members still find the change when they reload after `refresh_interval`.
         """
-        while await self._announcement_requested.wait():
+        while True:
+            await self._announcement_requested.wait()
             self._announcement_requested.clear()
             with contextlib.suppress(LockError):
                 async with self._group.change_signal:

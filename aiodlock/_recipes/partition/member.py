@@ -74,13 +74,19 @@ class PartitionMember:
         self._wakeup = asyncio.Event()
         self._workers: dict[str, tuple[ItemWorker, asyncio.Task[None]]] = {}  # Newest last.
         self._next_check_at: dict[str, float] = {}  # When to inspect each item next.
-        self._changed_at = self._next_warning_at = 0.0
+        self._changed_at = 0.0
+        self._next_warning_at = 0.0
 
     @property
     def owned(self) -> frozenset[str]:
         """The items that this member holds, excluding those that it is about to release."""
-        leases = ((name, self._workers[name][0].lease) for name in self._list_assigned_items())
-        return frozenset(name for name, lease in leases if lease and lease.is_held)
+        owned = set()
+        for name in self._list_assigned_items():
+            worker, _ = self._workers[name]
+            lease = worker.lease
+            if lease and lease.is_held:
+                owned.add(name)
+        return frozenset(owned)
 
     async def run(self) -> None:
         """Run as a member of the group until cancelled or until a fatal error occurs.
@@ -118,8 +124,9 @@ class PartitionMember:
         """
         group = self._group
         while True:
+            lock = group.rejoin_lock if self.joined.done() else group.join_lock
             try:
-                async with group.rejoin_lock if self.joined.done() else group.join_lock as lease:
+                async with lock as lease:
                     if self.joined.done():
                         await self._verify_item_leases()
                         # The other members may have lost their membership too. Give them time to
@@ -138,7 +145,8 @@ class PartitionMember:
     async def _run_balance_loop(self, lease: Lease) -> None:
         while True:
             try:
-                await wait_and_clear(self._wakeup, await self._balance(lease))
+                delay = await self._balance(lease)
+                await wait_and_clear(self._wakeup, delay)
             except ServerUnreachableError:
                 await wait_and_clear(self._wakeup, _BALANCE_INTERVAL_S)
             except PermissionDeniedError as error:
@@ -217,7 +225,8 @@ class PartitionMember:
                 name for _, name in due[start : start + _INSPECT_BATCH_SIZE]
             )
             capacity = max(0, target_count - len(self._list_assigned_items()))
-            for worker in [self._start_worker(name) for name in free_items[:capacity]]:
+            workers = [self._start_worker(name) for name in free_items[:capacity]]
+            for worker in workers:
                 await worker.attempt_finished.wait()
             if (
                 len(self._list_assigned_items()) >= target_count
@@ -292,7 +301,8 @@ class PartitionMember:
         else:
             if not info.held:
                 return True
-            delay = delay if info.ttl_left is None else min(delay, info.ttl_left)
+            if info.ttl_left is not None:
+                delay = min(delay, info.ttl_left)
         if name in self._next_check_at:
             self._next_check_at[name] = clock.now() + delay
         return False
@@ -318,7 +328,8 @@ class PartitionMember:
         # that the group has changed, another member may be able to. Clear the set, so that this
         # member releases any items over its quota.
         self._extra_items.clear()
-        previous, self._changed_at = self._next_check_at, clock.now()
+        previous = self._next_check_at
+        self._changed_at = clock.now()
         self._next_check_at = {
             name: min(previous.get(name, 0), -random.random()) for name in self._item_source.locks
         }
@@ -334,9 +345,10 @@ class PartitionMember:
             if name in self._next_check_at:
                 # If the worker had acquired the item, try to reacquire that item before any others.
                 # The item with the earliest check time is tried first, so use a time of -1.
-                self._next_check_at[name] = (
-                    -1 if worker.lease else clock.now() + _MIN_BALANCE_INTERVAL_S
-                )
+                if worker.lease:
+                    self._next_check_at[name] = -1
+                else:
+                    self._next_check_at[name] = clock.now() + _MIN_BALANCE_INTERVAL_S
 
         lock = self._item_source.locks[name]
         worker = ItemWorker(lock, name, self._serve, self._retry)
@@ -355,7 +367,8 @@ class PartitionMember:
 
     def _log_acquire_error(self, error: LockError) -> None:
         if clock.now() >= self._next_warning_at:
-            self._next_warning_at, name = clock.now() + _WARNING_INTERVAL_S, error.name
+            self._next_warning_at = clock.now() + _WARNING_INTERVAL_S
+            name = error.name
             _log.warning(
                 "Partitioner could not acquire lock %r: %s", name, error, extra={"lock_name": name}
             )

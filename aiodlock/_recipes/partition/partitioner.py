@@ -81,7 +81,8 @@ class Partitioner:
             )
         if self._member is not None:
             raise RuntimeError(f"Partitioner {self.name!r} has already been entered")
-        member = self._member = self._make_member()
+        member = self._make_member()
+        self._member = member
         self._task = asyncio.create_task(member.run(), name=f"aiodlock partition {self.name!r}")
         self._task.add_done_callback(self._on_member_task_done)
         try:
@@ -101,7 +102,9 @@ class Partitioner:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        scope, self._scope, task = self._scope, None, self._task
+        scope = self._scope
+        self._scope = None
+        task = self._task
         assert scope is not None
         if not can_await_during_exit(error):
             if not task.get_loop().is_closed():
@@ -114,8 +117,10 @@ class Partitioner:
         # Only one exception can be raised. In order of priority, that is an exception from the
         # `async with` body, a cancellation of the current task, or the background task's error.
         if error is None:
-            if (pending_error := cancelled or failure) is not None:
-                raise pending_error
+            if cancelled is not None:
+                raise cancelled
+            if failure is not None:
+                raise failure
             return
         if failure is not None:
             try_add_note(error, f"aiodlock: {failure}")
@@ -149,7 +154,8 @@ def create_partitioner(
     group: PartitionGroup, items: ItemProvider | None, serve: object, refresh: object, retry: object
 ) -> Partitioner:
     """Validate the arguments of `LockClient.partitioner`, and create its result."""
-    refresh, retry = validate_ttl("refresh", refresh), validate_retry(retry)
+    refresh = validate_ttl("refresh", refresh)
+    retry = validate_retry(retry)
     if items is None and serve is None:
         return Partitioner(group, None)
     if items is None or serve is None:

@@ -94,7 +94,9 @@ class ItemWorker:
         raising it.
         """
         assert self.lease is not None
-        self.is_stopping, was_held, cancelled = True, self.lease.is_held, None
+        self.is_stopping = True
+        was_held = self.lease.is_held
+        cancelled = None
         while not work_task.done():
             try:
                 await asyncio.wait((work_task,))
