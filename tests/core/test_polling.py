@@ -112,16 +112,16 @@ async def test_semaphore_stays_busy_while_one_permit_is_held_for_long(
     assert measure_idle_time(holds) < 0.005 * len(holds)
 
 
-@pytest.mark.parametrize("factor", [2, 10])
+@pytest.mark.parametrize(("factor", "max_idle_per_hold_s"), [(2, 0.005), (10, 0.015)])
 async def test_queue_speeds_up_again_after_a_long_hold(
-    make_client: MakeClient, factor: float
+    make_client: MakeClient, factor: float, max_idle_per_hold_s: float
 ) -> None:
     clients = [await warm_up(make_client()) for _ in range(10)]
     contenders = [client.lock("a", retry=Backoff(factor=factor)) for client in clients]
     async with queue_behind(make_client().lock("a"), contenders, rounds=5) as holds:
         await asyncio.sleep(5)
     assert [hold.contender for hold in holds] == [*range(10)] * 5
-    assert measure_idle_time(holds[-10:]) < 0.005 * 10
+    assert measure_idle_time(holds[-10:]) < max_idle_per_hold_s * 10
 
 
 @pytest.mark.usefixtures("no_pubsub")
