@@ -249,8 +249,8 @@ async def _run(scenario: Scenario, run: Participants) -> None:
         lease = await scenario(run)
         await _assert_refused_until_deadline(run.conflicting_lock(run.rival), lease)
     except LeaseLostError:
-        # On a busy machine, a lease can expire before the scenario has extended it.
-        if is_virtual():
+        # On a busy machine, a short lease can expire before the scenario has extended it.
+        if is_virtual() or run.ttl_s != SHORT_TTL_S:
             raise
         return
     finally:

@@ -13,7 +13,7 @@ from redis.asyncio import Redis
 
 from aiodlock import Backoff, Lease, Lock, LockClient, PermissionDeniedError
 from aiodlock.testing import LockServer
-from tests.support.holders import get_subscriber
+from tests.support.holders import ensure_subscribed
 from tests.support.internals import _redis_package, get_controller
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
 from tests.support.redis import traffic
@@ -170,10 +170,7 @@ async def test_waiter_without_pubsub_permission_does_not_wait_for_a_notification
     rules = least_permissions_without(missing)
     async with open_acl_client(server, *rules) as holder, open_acl_client(server, *rules) as waiter:
         if missing == "+publish":  # Subscribe in advance, because subscribing triggers a poll.
-            async with waiter.lock("b"):
-                waiting = await start_waiter(waiter.lock("b"))
-                await wait_until(lambda: get_subscriber(waiter).is_subscribed)
-            await (await waiting).release()
+            await ensure_subscribed(waiter)
         async with holder.lock("a", ttl=600):
             waiting = await start_waiter(waiter.lock("a"))
         lease = await asyncio.wait_for(waiting, HANG_TIMEOUT_S)
