@@ -148,7 +148,8 @@ def format_tick_holder(holder: str, tick: int) -> str:
     The time replaces the label, which is the part of `holder` before the first colon.
     """
     label = f"tick-{datetime.fromtimestamp(tick, UTC):%Y%m%dT%H%M%SZ}"
-    return format_holder(label, holder.partition(":")[2])
+    _, _, client_id = holder.partition(":")
+    return format_holder(label, client_id)
 
 
 def parse_tick(value: str) -> int | None:
@@ -172,8 +173,10 @@ def parse_access_mode(owner_token: str) -> Access | None:
 
 def parse_permits(owner_token: str) -> float:
     """Return the permit count encoded in a semaphore's owner token, or 1 for other locks."""
-    permits = owner_token.rpartition("s")[2]
-    return int(permits) if parse_access_mode(owner_token) == "permit" else 1
+    if parse_access_mode(owner_token) != "permit":
+        return 1
+    _, _, permits = owner_token.rpartition("s")
+    return int(permits)
 
 
 def format_lock_value(owner_token: str, fencing_token: int) -> str:
@@ -233,7 +236,8 @@ def describe_holder_or_value(text: str) -> str:
 def make_default_label(hostname: str, pid: int) -> str:
     """Return a valid label that identifies the host and process."""
     allowed_chars = string.ascii_letters + string.digits + "._-"
-    host = "".join(c if c in allowed_chars else "-" for c in hostname)[:48]
+    short_name = hostname[:48]
+    host = "".join(c if c in allowed_chars else "-" for c in short_name)
     return f"{host or 'host'}-{pid}"
 
 
@@ -290,7 +294,8 @@ class HandOverTicket(NamedTuple):
         The owner token includes the last 10 digits of the ticket's fencing token. `is_adopted_by`
         looks for these digits to check whether the lock's current holder adopted this ticket.
         """
-        return f"{holder}:{self._fencing_token_digits}{number % 10**10:010}"
+        last_digits = f"{number % 10**10:010}"
+        return f"{holder}:{self._fencing_token_digits}{last_digits}"
 
     def is_adopted_by(self, current_value: str) -> bool:
         """Given the lock's current value, return whether the lock's holder adopted this ticket."""

@@ -51,12 +51,14 @@ def _find_non_json_types(
     # Skip a hint that cannot be checked. Evaluating an annotation can raise any exception, and
     # issubclass() can fail for a Protocol class.
     with contextlib.suppress(Exception):
-        if (parts := _get_inner_types(hint, namespace)) is None:
+        parts = _get_inner_types(hint, namespace)
+        if parts is None:
             parts = list(get_args(hint))
             if not any(issubclass(supported_type, origin) for supported_type in supported):
                 yield origin.__name__
             elif parts and issubclass(origin, Mapping):
-                for key in _find_non_json_types(parts.pop(0), (str,), namespace, seen):
+                key_hint = parts.pop(0)
+                for key in _find_non_json_types(key_hint, (str,), namespace, seen):
                     yield f"{key} keys"
         for part in parts:
             yield from _find_non_json_types(part, supported, namespace, seen)

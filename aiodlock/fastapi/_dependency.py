@@ -200,7 +200,8 @@ def _hold_for_request(get_lock: Callable[..., Any], *, cancel_on_loss: bool) -> 
         # The body of an `async def` handler may start a task that waits for the request to end. For
         # such a handler, waiting for this lock counts as a deadlock only after it has returned.
         if not inspect.iscoroutinefunction(_connection.scope["endpoint"]):
-            request_leases.set((*request_leases.get(), get_controller(lease)))
+            earlier_leases = request_leases.get()
+            request_leases.set((*earlier_leases, get_controller(lease)))
         async with InnerBlock(lease):
             try:
                 yield lease
@@ -223,7 +224,8 @@ def _hold_for_request(get_lock: Callable[..., Any], *, cancel_on_loss: bool) -> 
                     with contextlib.suppress(ServerUnreachableError, PermissionDeniedError):
                         await _lease.extend(MIN_TTL_S)
         finally:
-            request_leases.set((*request_leases.get(), get_controller(_lease)))
+            earlier_leases = request_leases.get()
+            request_leases.set((*earlier_leases, get_controller(_lease)))
         # A synchronous handler has now left its thread, so a later loss can prevent the commit.
         get_controller(_lease).cancel_on_loss = cancel_on_loss
 

@@ -140,7 +140,8 @@ class EtcdGateway:
     async def fetch_text(self, path: str) -> str:
         """Send a GET request to an endpoint such as `/metrics`, and return the body as text."""
         async with self._send_with_failover(path) as response:
-            return (await response.read()).decode(errors="replace")
+            content = await response.read()
+            return content.decode(errors="replace")
 
     @contextlib.asynccontextmanager
     async def stream(self, method: str, body: Json) -> AsyncIterator[Response]:
@@ -355,7 +356,8 @@ class EtcdGateway:
         #   then opens connections in the background, and switching servers would close them before
         #   they could be used.
         is_slow = self._are_connections_slow and state.is_connection_new
-        if not (state.is_stream and state.may_be_sent) and not is_slow:
+        is_started_stream = state.is_stream and state.may_be_sent
+        if not is_started_stream and not is_slow:
             self._fail_over(state.member)
 
     async def _wait_for_idle_connection(self, http: HttpClient) -> TransientError | None:
@@ -427,11 +429,12 @@ class EtcdGateway:
         # Send future requests to the server that accepted this connection. However, if a different
         # server is now the current one and has an idle connection, keep using that server.
         current = self._members.current
-        if state.is_connection_new and (
-            state.member == current or not http.has_idle_connection(current)
-        ):
+        if not state.is_connection_new:
+            return None
+        if state.member == current or not http.has_idle_connection(current):
             self._members.select(state.member)
-            self._are_connections_slow = clock.now() - started_at > self._member_timeout_s / 2
+            elapsed_s = clock.now() - started_at
+            self._are_connections_slow = elapsed_s > self._member_timeout_s / 2
         return None
 
     def _fail_over(self, member: ServerAddress) -> None:

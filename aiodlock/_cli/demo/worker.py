@@ -96,7 +96,8 @@ async def _run_job(job: DemoJob, lease: Lease | None, pipe: Connection) -> None:
             # late, after the lock has been released.
             pipe.send(("killed", last_ns))
             # Windows has no SIGKILL. On Windows, SIGTERM ends a process just as abruptly.
-            os.kill(os.getpid(), getattr(signal, "SIGKILL", signal.SIGTERM))
+            kill_signal = getattr(signal, "SIGKILL", signal.SIGTERM)
+            os.kill(os.getpid(), kill_signal)
     finally:
         pipe.send(last_ns)
 

@@ -185,14 +185,14 @@ class ClusterRouter:
             # so that there is still time to try that node.
             refresh_timeout = timeout / 2 if self.get_node_name(key) else timeout
             error = await self._refresh_slots(refresh_timeout)
-            is_denied = error is not None and not isinstance(error, TransientError)
-            if error is not None and (is_denied or not self.get_node_name(key)):
-                raise error
+            if error is not None:
+                is_denied = not isinstance(error, TransientError)
+                if is_denied or not self.get_node_name(key):
+                    raise error
         node = self._get_node_or_raise(key)
         try:
-            return await self._get_primary_router(node).ensure_multiplexer(
-                key, deadline - loop.time()
-            )
+            primary = self._get_primary_router(node)
+            return await primary.ensure_multiplexer(key, deadline - loop.time())
         except (TransientError, *CLIENT_ERRORS):
             self._mark_node_failed(node)
             raise

@@ -26,7 +26,9 @@ local now_us = read_clock()
 -- failover. To detect this case, also check Sentinel's configuration epoch, which changes with
 -- every failover.
 if marker_id ~= replication_id or (client_epoch ~= '' and client_epoch ~= epoch) then
-  epoch, grace_ms, started_us = client_epoch, client_grace_ms, now_us
+  epoch = client_epoch
+  grace_ms = client_grace_ms
+  started_us = now_us
   marker = string.format('%s:%s:%.0f:%.0f', replication_id, epoch, grace_ms, now_us)
   redis.call('SET', marker_key, marker)
 elseif client_grace_ms > grace_ms or started_us > now_us then

@@ -53,16 +53,19 @@ end
 -- Each holder limits how many holders the lock may have at once. For example, a writer allows only
 -- one (see max_holders_for). The lowest limit applies. `max_holders` is that limit, and `strictest`
 -- is the holder that imposes it.
-local strictest, max_holders = nil, math.huge
+local strictest = nil
+local max_holders = math.huge
 
 local function recompute_limit()
-  strictest, max_holders = nil, math.huge
+  strictest = nil
+  max_holders = math.huge
   -- For a semaphore, read every holder. For a read-write lock, read only the first holder, because
   -- the holders are either all readers or a single writer.
   for _, holder in ipairs(redis.call('ZRANGE', lock_key, 0, is_semaphore and -1 or 0)) do
     local limit = max_holders_for(holder)
     if limit < max_holders then
-      strictest, max_holders = holder, limit
+      strictest = holder
+      max_holders = limit
     end
   end
 end
@@ -121,7 +124,8 @@ local function add_holder(member, holder_ttl_ms)
   holder_count = holder_count + 1
   local limit = max_holders_for(member)
   if limit < max_holders then
-    strictest, max_holders = member, limit
+    strictest = member
+    max_holders = limit
   end
   max_ttl_ms = math.max(max_ttl_ms, holder_ttl_ms)
   return fencing_str

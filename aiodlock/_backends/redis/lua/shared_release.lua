@@ -80,7 +80,8 @@ if not last_fencing_token then
 end
 -- The included file shared_admit.lua reads these two variables, so they must be defined. Their
 -- values matter only when acquiring a lock, so these are placeholders.
-local ttl_ms, is_downgraded = nil, false
+local ttl_ms = nil
+local is_downgraded = false
 
 -- include shared_admit
 
