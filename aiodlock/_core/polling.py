@@ -39,7 +39,7 @@ class PollSchedule:
         self._backoff = backoff
         self._is_shared = is_shared
         self._next_delay_s = backoff.initial
-        self._last_refusal: Refused | None = None
+        self._baseline: Refused | None = None
         self._moved_up_at: float | None = None
 
     def next_delay(self, refused: Refused, now: float, random_value: float) -> float:
@@ -49,7 +49,10 @@ class PollSchedule:
         """
         if self._has_moved_up(refused):
             self._moved_up_at = now
-        self._last_refusal = refused
+        # Keep the first response for each position, because etcd can report a new holder before it
+        # reports the new position.
+        if self._baseline is None or self._baseline.queue_position != refused.queue_position:
+            self._baseline = refused
 
         waiters_ahead = max(0, refused.queue_position)
         delay_s = self._next_delay_s
@@ -67,12 +70,12 @@ class PollSchedule:
     def skip_to_maximum(self) -> None:
         """Use the longest delay until the waiter next moves up."""
         self._next_delay_s = self._backoff.maximum
-        self._last_refusal = None
+        self._baseline = None
         self._moved_up_at = None
 
     def _has_moved_up(self, refused: Refused) -> bool:
-        """Return whether the lock has passed to a waiter ahead since the previous poll."""
-        previous = self._last_refusal
+        """Return whether the lock has passed to a waiter ahead since the position last changed."""
+        previous = self._baseline
         if previous is None:
             return False
         if not 0 <= refused.queue_position < previous.queue_position:

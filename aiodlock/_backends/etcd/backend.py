@@ -51,10 +51,8 @@ _T = TypeVar("_T")
 # `acquire_limits`, but that limit does not count requests that keep running after their callers
 # have timed out or been cancelled. The "acquire" limit here counts those requests too.
 _CONCURRENCY_LIMITS: Final = {"acquire": 24, "extend": 4, "release": 64, "other": 4}
-# How often a waiter that is far from the front of a lock's queue rereads the queue from etcd. The
-# first interval applies while the client is watching etcd for deleted keys, the second otherwise.
+# How often a waiter that is far from the front of a lock's queue rereads the queue from etcd.
 _LIST_INTERVAL_S: Final = 6.0
-_UNWATCHED_LIST_INTERVAL_S: Final = 1.0
 # A waiter's last attempt before `wait_timeout` expires has little time, so it can time out even if
 # etcd is healthy. If etcd replied "lock is held" less than this many seconds before that attempt,
 # the client reports that the lock is held instead of reporting a connection error.
@@ -136,6 +134,14 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             self._watcher.unregister(contenders.pop(token))
             if not contenders:
                 del self._local_waiters[name]
+            elif not self.is_subscribed:
+                self._wake_first_waiter(contenders)
+
+    def _wake_first_waiter(self, contenders: dict[str, EtcdContender]) -> None:
+        """Wake this client's first waiter, which did not read the queue while another was ahead."""
+        if queued := [contender for contender in contenders.values() if contender.revision]:
+            first = min(queued, key=lambda contender: contender.revision)
+            self._waiters[first.token].wake()
 
     async def acquire(
         self,
@@ -200,11 +206,11 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             is_queued = await contender.keep_alive(waiter_ttl)
             if is_queued:
                 self._watcher.ensure_running()
-            if local_waiters.last_refusal:
-                max_age_s = _LIST_INTERVAL_S if self.is_subscribed else _UNWATCHED_LIST_INTERVAL_S
-                if local_waiters.can_skip_listing(contender, max_age_s):
-                    queue_position = len(contender.predecessors) - 1
-                    return local_waiters.last_refusal._replace(queue_position=queue_position)
+            # Without a watch, only reading the queue tells a waiter that it has moved up.
+            max_age_s = _LIST_INTERVAL_S if self.is_subscribed else 0
+            if local_waiters.last_refusal and local_waiters.can_skip_listing(contender, max_age_s):
+                queue_position = len(contender.predecessors) - 1
+                return local_waiters.last_refusal._replace(queue_position=queue_position)
             if not is_queued and not local_waiters.last_refusal:
                 result = await contender.try_acquire(ttl)
                 first_result = await self._convert_and_cache_result(
@@ -215,7 +221,9 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             self._watcher.ensure_running()
             predecessors = contender.predecessors
             seen_revision = contender.seen_revision
-            result = await contender.acquire_or_enqueue(ttl, waiter_ttl)
+            result = await contender.acquire_or_enqueue(
+                ttl, waiter_ttl, is_watched=self.is_subscribed
+            )
             if predecessors:
                 nearest = predecessors[-1]
                 if all(entry.key != nearest.key for entry in contender.predecessors):
@@ -244,7 +252,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
                     "client has now deleted the cooldown, so the next attempt may succeed"
                 )
         local_waiters.last_refusal = Refused(
-            result.holder.lease_value, remaining, len(contender.predecessors) - 1, result.waiters
+            result.holder.lease_value, remaining, result.queue_position, result.waiters
         )
         local_waiters.refused_at = clock.now()
         return local_waiters.last_refusal

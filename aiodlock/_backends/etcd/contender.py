@@ -43,6 +43,8 @@ from .lease_pool import EtcdLease, EtcdLeasePool, round_up_ttl
 # A waiter tracks up to this many of the keys directly ahead of it in the queue. When they have all
 # been deleted, it lists the queue again.
 _MAX_PREDECESSORS: Final = 4
+# Without a watch, a waiter times its polls by its position, so it counts up to this many keys.
+_MAX_COUNTED_PREDECESSORS: Final = 200
 # An idle etcd lease is normally renewed before it is reused. The renewal is skipped if less than
 # this fraction of the TTL has passed since the previous renewal.
 _FRESH_LEASE_RATIO: Final = 0.003
@@ -53,6 +55,7 @@ class QueueStatus(NamedTuple):
 
     holder: LockEntry
     waiters: int
+    queue_position: int = -1
 
 
 class EtcdContender:
@@ -142,8 +145,11 @@ class EtcdContender:
                 self._clear_key_state()
         return await self._replace_outdated_lease(waiter_ttl, valid_until)
 
-    async def acquire_or_enqueue(self, ttl: float, waiter_ttl: float) -> Granted | QueueStatus:
+    async def acquire_or_enqueue(
+        self, ttl: float, waiter_ttl: float, *, is_watched: bool
+    ) -> Granted | QueueStatus:
         """Join the queue if necessary, and acquire the lock if the caller is first in line."""
+        max_predecessors = _MAX_PREDECESSORS if is_watched else _MAX_COUNTED_PREDECESSORS
         if not self.revision:
             await self._create_key(waiter_ttl, unless_exists={"key": self.key})
         # List the queue in a separate, read-only transaction. etcd applies writes one at a time, so
@@ -151,7 +157,7 @@ class EtcdContender:
         # writes.
         predecessor_query = {
             **NEWEST_FIRST,
-            "limit": _MAX_PREDECESSORS + 1,
+            "limit": max_predecessors + 1,
             "max_create_revision": self.revision,
         }
         queries = [
@@ -164,12 +170,12 @@ class EtcdContender:
         own_entry = predecessors.pop() if predecessors else None
         if own_entry and own_entry.key == self.key and own_entry.revision == self.revision:
             (holder,) = parse_entries(oldest)
-            self.predecessors = predecessors
-            self.knows_all_predecessors = holder in predecessors
+            self.predecessors = predecessors[-_MAX_PREDECESSORS:]
+            self.knows_all_predecessors = holder in self.predecessors
             self.seen_revision = get_revision(response)
             self._listed_at = clock.now()
             if predecessors:
-                return QueueStatus(holder, int(oldest["count"]) - 1)
+                return QueueStatus(holder, int(oldest["count"]) - 1, len(predecessors) - 1)
             if await self._renew_key(ttl, _compute_required_lease_expiry(ttl)):
                 return self.make_grant(ttl)
         self._clear_key_state()

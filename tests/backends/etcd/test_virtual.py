@@ -192,6 +192,24 @@ async def test_waiters_keep_their_keys_alive_on_a_slow_server(fake: FakeEtcd) ->
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
+@pytest.mark.parametrize(("clients", "tasks"), [(10, 1), (1, 10)])
+async def test_waiters_without_a_watch_keep_the_lock_busy(
+    fake: FakeEtcd, clients: int, tasks: int
+) -> None:
+    async def work(locks: LockClient) -> None:
+        for _ in range(3):
+            async with locks.lock("a"):
+                await asyncio.sleep(0.01)
+
+    async def run_client() -> None:
+        async with create_client() as locks:
+            await asyncio.gather(*(work(locks) for _ in range(tasks)))
+
+    started = time.monotonic()
+    await asyncio.gather(*(run_client() for _ in range(clients)))
+    assert time.monotonic() - started < 30 * 0.02
+
+
 async def test_waiter_with_a_backoff_relies_on_the_watch(
     fake: FakeEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
