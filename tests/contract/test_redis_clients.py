@@ -11,6 +11,7 @@ from contextlib import (
     asynccontextmanager,
 )
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeAlias
 
 import pytest
@@ -97,6 +98,8 @@ async def over_tls(shared_servers: SharedServers) -> AsyncIterator[RedisHarness]
         redis_servers.start_tls_proxy(shared_servers.plain.port) as tls,
         from_url(tls.url(tls.ca_file), shared_servers.plain) as harness,
     ):
+        # No case expects a timeout, so none may depend on how quickly a busy machine sets up TLS.
+        harness.client_factory = partial(harness.client_factory, request_timeout=HANG_TIMEOUT_S)
         yield harness
 
 
