@@ -187,8 +187,10 @@ class Call(Generic[_T]):
             # If `_task` is None, there is nothing to cancel: the function has finished or was never
             # submitted. It cannot still be waiting to start, because the event loop starts calls in
             # the order in which they were submitted.
-            if self._task is not None and self._task.cancel():
-                await asyncio.wait((self._task,))
+            if self._task is not None:
+                was_running = self._task.cancel()
+                if was_running:
+                    await asyncio.wait((self._task,))
             if self._has_result and undo is not None:
                 await undo(self._result)
 
@@ -364,7 +366,8 @@ class _BackgroundLoop(asyncio.SelectorEventLoop):
 
         def work() -> None:
             try:
-                self.call_soon_threadsafe(resolve_future, future.set_result, func(*args))
+                result = func(*args)
+                self.call_soon_threadsafe(resolve_future, future.set_result, result)
             except Exception as error:
                 self.call_soon_threadsafe(resolve_future, future.set_exception, error)
 
@@ -392,13 +395,13 @@ def _run_loop(started: _Event, errors: list[Exception]) -> None:
         # Create the loop on the thread that runs it, because gevent ties each socket and selector
         # to the thread that created it.
         loop = _BackgroundLoop()
-        is_first = _loops.setdefault(os.getpid(), loop) is loop
+        registered_loop = _loops.setdefault(os.getpid(), loop)
     except Exception as error:  # For example, the process has run out of file descriptors.
         errors.append(error)
         return
     finally:
         started.set()
-    if not is_first:
+    if registered_loop is not loop:
         # Another thread has already registered a loop, so discard ours. This can happen if a
         # `get_loop` call is interrupted while it waits for the loop thread to start. The next call
         # may then start a second thread.

@@ -251,9 +251,8 @@ class AcquisitionTracker:
 
     def on_not_acquired(self, error: BaseException, *, is_closing: bool) -> None:
         outcome = _classify_outcome(error, is_closing=is_closing)
-        self._emit_final_event(
-            "not_acquired", NotAcquiredEvent(*self._build_event_args(), outcome, error)
-        )
+        event = NotAcquiredEvent(*self._build_event_args(), outcome, error)
+        self._emit_final_event("not_acquired", event)
 
     def on_extended(self, remaining: float) -> None:
         self._dispatcher.emit("extended", LockEvent(*self._build_event_args(remaining)))
@@ -262,9 +261,8 @@ class AcquisitionTracker:
         self._dispatcher.emit("at_risk", LockEvent(*self._build_event_args(remaining)))
 
     def on_job_failed(self, error: BaseException, remaining: float) -> None:
-        self._dispatcher.emit(
-            "job_failed", JobFailedEvent(*self._build_event_args(remaining), error)
-        )
+        event = JobFailedEvent(*self._build_event_args(remaining), error)
+        self._dispatcher.emit("job_failed", event)
 
     def on_lost(self, reason: LostReason) -> None:
         self._emit_final_event("lost", LostEvent(*self._build_event_args(), reason))

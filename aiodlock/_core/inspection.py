@@ -165,7 +165,8 @@ class LockInspector:
         is_cooldown = tokens.is_cooldown(current_value)
         token = current_value if is_cooldown else tokens.identify_owner(current_value)
         with self._translate_errors():
-            released = await self._get_or_create_runtime().backend.force_release(
+            backend = self._get_or_create_runtime().backend
+            released = await backend.force_release(
                 self._name, token, is_shared=self._is_shared, timeout=self._timeout
             )
         # If the first attempt removed the lease but its response was lost, the retry finds nothing
@@ -229,13 +230,15 @@ async def list_locks(
         raise UnsupportedFeatureError(
             "list_locks() cannot tell locks from other keys with 'plain_keys'; use Lock.inspect()"
         )
+
+    def inspect(name: str) -> Awaitable[LockSnapshot]:
+        return get_runtime().backend.inspect(name, timeout=timeout)
+
     with translate_errors("Listing locks failed", name=pattern):
         listing = await get_runtime().backend.list_names(pattern, limit=limit, timeout=timeout)
         locks = {}
         errors = dict(listing.errors)
-        async for name, snapshot in read_in_batches(
-            listing.names, lambda name: get_runtime().backend.inspect(name, timeout=timeout)
-        ):
+        async for name, snapshot in read_in_batches(listing.names, inspect):
             if snapshot.holders or snapshot.waiters:
                 locks[name] = _make_lock_info(snapshot)
             elif snapshot.undecided:  # The Redlock nodes that failed may hold the deciding votes.

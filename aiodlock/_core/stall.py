@@ -289,7 +289,8 @@ class StallGuard:
                 stack.push_async_callback(lambda: cancel_and_wait(*self._tasks))
                 stack.push_async_callback(self._discard_all)
                 while await self._is_needed():
-                    if (stalled_at := await self._probe()) is not None:
+                    stalled_at = await self._probe()
+                    if stalled_at is not None:
                         await self._extend_overdue_leases(backend, stalled_at)
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(PROBE_INTERVAL_S):
@@ -326,7 +327,8 @@ class StallGuard:
                 # again before it can acquire a lease.
                 self._responsive_at = clock.now()
                 return None
-            is_unanswered, self._is_probing = self._is_probing, True
+            is_unanswered = self._is_probing
+            self._is_probing = True
             stalled_at = self._responsive_at
         if not is_unanswered:
             with contextlib.suppress(RuntimeError):  # The loop has just been closed.
@@ -343,7 +345,11 @@ class StallGuard:
         async with _locked_async():
             thread_id = self._thread_id
             leases = self._leases.copy()
-            overdue = [each for each in leases if leases[each].is_overdue(each.options.ttl)]
+            overdue = [
+                controller
+                for controller, machine in leases.items()
+                if machine.is_overdue(controller.options.ttl)
+            ]
         # The lease that expires first determines the timeout of its whole batch. To keep that lease
         # from forcing a short timeout on leases with much more time left, batch leases together
         # only if their remaining times are within a factor of two of each other.
@@ -413,7 +419,8 @@ class StallGuard:
                 self._warn_about_failure(lease.controller, response)
         if any(isinstance(response, Exception) for response in responses):
             # Without a pause, every probe would repeat the request for as long as an outage lasts.
-            await asyncio.sleep(min(_RETRY_MAX_S, (batch[0].deadline - clock.now()) / 8))
+            remaining = batch[0].deadline - clock.now()
+            await asyncio.sleep(min(_RETRY_MAX_S, remaining / 8))
 
     def _warn_about_failure(self, controller: LeaseController, error: Exception) -> None:
         message = "Failed to extend the lease on %r while the event loop is blocked: %s"
@@ -426,8 +433,10 @@ class StallGuard:
     ) -> None:
         frames = _capture_stack(thread_id)
         blocked_s = clock.now() - stalled_at
-        self._log_in_thread(
-            lambda: _log.warning(
+
+        def log() -> None:
+            stack_lines = traceback.StackSummary.extract(frames).format()
+            _log.warning(
                 "The event loop has been blocked for %.1f s (max_stall=%g). A background thread "
                 "is extending the lease on %r and any other leases that are due for renewal. "
                 "To avoid blocking the loop, run the blocking call with run_in_thread(). "
@@ -435,10 +444,11 @@ class StallGuard:
                 blocked_s,
                 self._max_stall,
                 controller.name,
-                "".join(traceback.StackSummary.extract(frames).format()) or "  (not available)",
+                "".join(stack_lines) or "  (not available)",
                 extra=controller.log_fields,
             )
-        )
+
+        self._log_in_thread(log)
 
     def _log_in_thread(self, log: Callable[[], None]) -> None:
         # The client's loop may be stuck inside a log handler, for example while writing to a full
@@ -451,8 +461,8 @@ def _capture_stack(thread_id: int) -> list[tuple[FrameType, int]]:
     """Return the innermost frames of another thread with their line numbers, most recent last."""
     # On free-threaded Python (no GIL), reading the frames of a running thread can crash the
     # interpreter, so return no frames there.
-    has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
-    if not has_gil:
+    is_gil_enabled = getattr(sys, "_is_gil_enabled", lambda: True)
+    if not is_gil_enabled():
         return []
     frame = sys._current_frames().get(thread_id)  # noqa: SLF001 - documented
     if frame is None:

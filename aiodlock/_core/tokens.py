@@ -118,13 +118,15 @@ def to_partition_token_number(number: int) -> int:
 
 def is_partition_member_token(owner_token: str) -> bool:
     """Return whether an owner token belongs to a member of a `LockClient.partitioner` group."""
-    number = owner_token.rpartition(":")[2].removesuffix(READ_SUFFIX)
+    _, _, number_and_suffix = owner_token.rpartition(":")
+    number = number_and_suffix.removesuffix(READ_SUFFIX)
     return number.isdecimal() and int(number) > _MEMBER_NUMBER_OFFSET
 
 
 def parse_holder(owner_token: str) -> str:
     """Return the holder part of an owner token. Unlike the full token, it is not secret."""
-    return owner_token.rpartition(":")[0]
+    holder, _, _ = owner_token.rpartition(":")
+    return holder
 
 
 def make_cooldown_token(owner_token: str) -> str:
@@ -158,14 +160,16 @@ def parse_tick(value: str) -> int | None:
     if match is None:
         return None
     try:
-        return int(datetime.fromisoformat(match[1]).timestamp())
+        scheduled_at = datetime.fromisoformat(match[1])
+        return int(scheduled_at.timestamp())
     except ValueError:
         return None
 
 
 def parse_access_mode(owner_token: str) -> Access | None:
     """Return the access mode encoded in an owner token's suffix, or None if it has no suffix."""
-    suffix_letters = owner_token.rpartition(":")[2].strip("0123456789")
+    _, _, number_and_suffix = owner_token.rpartition(":")
+    suffix_letters = number_and_suffix.strip("0123456789")
     if not suffix_letters:
         return None
     return _ACCESS_BY_SUFFIX.get(suffix_letters[0])
@@ -186,7 +190,8 @@ def format_lock_value(owner_token: str, fencing_token: int) -> str:
 
 def parse_owner_token(value: str) -> str:
     """Return the owner token in a `<owner token>/<fencing token>` value, without validating it."""
-    return value.partition("/")[0]
+    owner_token, _, _ = value.partition("/")
+    return owner_token
 
 
 def identify_owner(value: str) -> str:
@@ -197,7 +202,8 @@ def identify_owner(value: str) -> str:
 
 def parse_fencing_token(value: str) -> int:
     """Return the fencing token part of a stored lock value. The value must be well-formed."""
-    return int(value.rpartition("/")[2])
+    _, _, fencing_token = value.rpartition("/")
+    return int(fencing_token)
 
 
 def is_owned_by(value: str, owner_token: str) -> bool:
@@ -299,7 +305,7 @@ class HandOverTicket(NamedTuple):
 
     def is_adopted_by(self, current_value: str) -> bool:
         """Given the lock's current value, return whether the lock's holder adopted this ticket."""
-        number = parse_owner_token(current_value).rpartition(":")[2]
+        _, _, number = parse_owner_token(current_value).rpartition(":")
         return number.startswith(self._fencing_token_digits)
 
     @property

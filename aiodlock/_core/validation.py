@@ -31,7 +31,9 @@ def describe_value(value: object, max_length: int = 200) -> str:
     text = repr(value)
     if _SECRET_PATTERN.search(text):
         return f"{type(value).__qualname__} (not shown, because it may contain a password)"
-    return repr(value[:max_length]) if isinstance(value, str) else text[:max_length]
+    if isinstance(value, str):
+        return repr(value[:max_length])
+    return text[:max_length]
 
 
 def validate_name(name: object, subject: str = "Lock name") -> str:
@@ -39,8 +41,9 @@ def validate_name(name: object, subject: str = "Lock name") -> str:
     rule = f"{subject} {_NAME_RULE}"
     if not isinstance(name, str):
         raise TypeError(f"{rule}; got {describe_value(name)}")
-    if not 0 < _count_utf8_bytes(name, rule) <= _MAX_NAME_BYTES:
-        raise ValueError(f"{rule}; got {describe_value(name, 40)} with {len(name.encode())} bytes")
+    size = _count_utf8_bytes(name, rule)
+    if not 0 < size <= _MAX_NAME_BYTES:
+        raise ValueError(f"{rule}; got {describe_value(name, 40)} with {size} bytes")
     return name
 
 
@@ -92,7 +95,10 @@ def warn_if_template(name: str) -> str:
 
 def has_memory_address(text: str) -> bool:
     """Return whether `text` contains a default repr, such as `<Order object at 0x7f...>`."""
-    return " at 0x" in text and "<" in text.partition(" at 0x")[0]
+    if " at 0x" not in text:
+        return False
+    before_address, _, _ = text.partition(" at 0x")
+    return "<" in before_address
 
 
 def validate_prefix(prefix: object) -> str:
@@ -145,8 +151,10 @@ def validate_seconds(
         ValueError: `value` is NaN or out of bounds.
     """
     # Creating a lock calls this function, so accept the usual types without the slow checks below.
-    if (type(value) is int or type(value) is float) and minimum <= to_float(value) <= maximum:
-        return float(value)
+    if type(value) is int or type(value) is float:
+        number = to_float(value)
+        if minimum <= number <= maximum:
+            return number
     requirement = f"a number of seconds or a timedelta, and must be at least {minimum:g}"
     if maximum != math.inf:
         requirement += f" and at most {maximum:g}"

@@ -14,6 +14,5 @@ class AdoptionPolicy(LockPolicy):
         self._ticket = ticket
 
     def create_acquisition(self, name: str, holder: str, number: int) -> Acquisition:
-        return TicketAcquisition(
-            name, self._ticket.make_adopter_token(holder, number), self._ticket
-        )
+        token = self._ticket.make_adopter_token(holder, number)
+        return TicketAcquisition(name, token, self._ticket)

@@ -49,7 +49,8 @@ class NameTemplate:
     def __init__(self, text: str, signature: inspect.Signature) -> None:
         self._text = text
         self._signature = signature
-        if not self._validate_fields(text):
+        has_fields = self._validate_fields(text)
+        if not has_fields:
             validate_name(text.format())
         self._parts = [_TemplatePart(*part) for part in _FORMATTER.parse(text)]
 
@@ -123,7 +124,8 @@ class NameTemplate:
 
     def _validate_field(self, field: str) -> None:
         parameters = self._signature.parameters
-        if not _FIELD_PATTERN.fullmatch(field) or field.partition(".")[0] not in parameters:
+        parameter_name, _, _ = field.partition(".")
+        if not _FIELD_PATTERN.fullmatch(field) or parameter_name not in parameters:
             raise ValueError(
                 f"Template {self._text!r} has an invalid field, {{{field}}}. Each field must name "
                 "a parameter of the function, or an attribute of a parameter. The function's "
@@ -149,7 +151,8 @@ class OnceNameTemplate(NameTemplate):
                 )
 
     def _sanitize_field(self, index: int, value: object, text: str) -> str:
-        _, field, _, conversion = self._parts[index]
+        field = self._parts[index].field
+        conversion = self._parts[index].conversion
         following = self._parts[index + 1 :]
         if value is None and conversion != "r":
             raise TypeError(
@@ -227,7 +230,8 @@ class NameFunction:
                 "Sort the set first."
             )
         if self._shares_results:
-            self._reject_ambiguous_name(name, has_none=any(value is None for value in values))
+            has_none = any(value is None for value in values)
+            self._reject_ambiguous_name(name, has_none=has_none)
         return name
 
     def _reject_ambiguous_name(self, name: str, *, has_none: bool) -> None:
@@ -262,11 +266,10 @@ class NameFunction:
             name_signature = get_signature(self._build_name)
         except ValueError:
             return  # Some built-in callables, such as `str`, have no signature.
+        args = [None for p in parameters if p.kind is not p.KEYWORD_ONLY]
+        kwargs = {p.name: None for p in parameters if p.kind is p.KEYWORD_ONLY}
         try:
-            name_signature.bind(
-                *[None for p in parameters if p.kind is not p.KEYWORD_ONLY],
-                **{p.name: None for p in parameters if p.kind is p.KEYWORD_ONLY},
-            )
+            name_signature.bind(*args, **kwargs)
         except TypeError as error:
             raise TypeError(
                 f"{self._subject} must take the same parameters as the decorated function "
@@ -277,9 +280,8 @@ class NameFunction:
         # its parameters in the same order as the decorated function. For example, if the decorated
         # function is `f(tenant, user)`, then `lambda user, *_: user` would return the tenant.
         positional = [p.name for p in parameters if p.kind is not p.KEYWORD_ONLY]
-        for argument, parameter in zip(
-            positional, name_signature.parameters.values(), strict=False
-        ):
+        name_parameters = name_signature.parameters.values()
+        for argument, parameter in zip(positional, name_parameters, strict=False):
             if parameter.kind is parameter.VAR_POSITIONAL:
                 break
             if parameter.name != argument and parameter.name in self._signature.parameters:

@@ -227,7 +227,8 @@ class JobRunner:
         next_run_at = math.inf
         if self._every is not None and outcome.status != "interrupted":
             next_run_at = outcome.started_at + self._every
-        if (retry_delay := self._job.backoff.record(outcome)) is not None:
+        retry_delay = self._job.backoff.record(outcome)
+        if retry_delay is not None:
             next_run_at = min(next_run_at, clock.now() + retry_delay)
         if next_run_at < math.inf:
             self._job.delay_next_run(lease, next_run_at)

@@ -73,9 +73,8 @@ class SharedLockPolicy(LockPolicy):
         if len(controllers) < permits:
             return
         access = controllers[0].access
-        hint = _SELF_DEADLOCK_HINTS.get(
-            (access, tokens.parse_access_mode(acquisition.token)), "acquire the lock only once"
-        )
+        requested_access = tokens.parse_access_mode(acquisition.token)
+        hint = _SELF_DEADLOCK_HINTS.get((access, requested_access), "acquire the lock only once")
         held = f"{access} lock" if access in ("read", "write") else "lock"
         raise RuntimeError(
             f"This {describe_current_owner()} already holds {held} {acquisition.name!r}, "

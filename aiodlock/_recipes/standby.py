@@ -99,7 +99,8 @@ class CooldownShortener:
             while True:
                 delay = interval
                 with contextlib.suppress(LockError):
-                    delay = min(interval, await self._end_cooldown_if_run_is_due())
+                    due_in = await self._end_cooldown_if_run_is_due()
+                    delay = min(interval, due_in)
                 await asyncio.sleep(delay)
 
     async def _end_cooldown_if_run_is_due(self) -> float:
@@ -137,7 +138,8 @@ class CooldownShortener:
         self._cooldown_value = None
         # Force-release the lock only if it still stores the value that marks this cooldown. If a
         # new run has started meanwhile, the value is different, so that run is not interrupted.
-        if await get_inspector(self._lock).break_lease(holder.value):
+        was_removed = await get_inspector(self._lock).break_lease(holder.value)
+        if was_removed:
             _log.warning(
                 "Job %r runs every %g s, but its previous run used a longer interval, or the "
                 "server's clock was set back. This instance ended that interval %.0f s early so "

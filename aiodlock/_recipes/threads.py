@@ -78,9 +78,9 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
 
     # Use a plain future instead of a task. asyncio.run() cancels every task at shutdown, and a
     # cancelled task would appear finished while the thread was still running.
-    future = asyncio.get_running_loop().run_in_executor(
-        _get_executor(os.getpid()), contextvars.copy_context().run, call
-    )
+    loop = asyncio.get_running_loop()
+    executor = _get_executor(os.getpid())
+    future = loop.run_in_executor(executor, contextvars.copy_context().run, call)
     try:
         await asyncio.wait((future,))
     except asyncio.CancelledError:

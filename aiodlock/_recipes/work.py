@@ -81,7 +81,8 @@ async def run_work(
     if not work_task.done():
         waiter.cancel_task_once()
         RepeatedCancellation(work_task, lease.name, lambda: controller.protected_until)
-        cancelled = await wait_for_exit(work_task) or cancelled
+        later_cancellation = await wait_for_exit(work_task)
+        cancelled = later_cancellation or cancelled
     was_lost = controller.lost_reason not in (None, LostReason.CLOSED)
     caller = asyncio.current_task()
     has_several_cancellations = caller is not None and caller.cancelling() > 1

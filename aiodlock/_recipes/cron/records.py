@@ -56,7 +56,8 @@ class TickRecords:
     """
 
     def __init__(self, job_name: str, request_timeout: float) -> None:
-        if (size := len(job_name.encode())) > _MAX_JOB_NAME_BYTES:
+        size = len(job_name.encode())
+        if size > _MAX_JOB_NAME_BYTES:
             raise ValueError(
                 f"The name of a cron job must be at most {_MAX_JOB_NAME_BYTES} UTF-8 bytes; "
                 f"got {job_name[:40]!r} ({size} bytes)"
@@ -120,7 +121,8 @@ class TickRecords:
 
     async def _read_in_order(self, backend: Backend, now: float) -> list[_Record]:
         """Return the job's two records of completed runs, the older one first."""
-        return sorted([await self._read_one(backend, name, now) for name in self._names])
+        records = [await self._read_one(backend, name, now) for name in self._names]
+        return sorted(records)
 
     async def _read_one(self, backend: Backend, name: str, now: float) -> _Record:
         snapshot = await backend.inspect(name, timeout=self._timeout)

@@ -132,10 +132,8 @@ class CronRunner:
         This is normally `now`. If any runs were due in the last `misfire_grace` seconds, return the
         time one second before the latest of them, so that the job can still catch up on that run.
         """
-        due_tick = self._schedule.find_due(
-            now - self._misfire_grace, now, self._misfire_grace
-        ).to_run
-        return now if due_tick is None else due_tick - 1
+        due = self._schedule.find_due(now - self._misfire_grace, now, self._misfire_grace)
+        return now if due.to_run is None else due.to_run - 1
 
     async def run(self) -> None:
         """Run the job at each tick until cancelled."""
@@ -193,7 +191,8 @@ class CronRunner:
         outcome = await self._job.run_work(
             lease, must_keep_lease=False, overdue_after=overdue_after
         )
-        if (retry_delay := self._job.backoff.record(outcome)) is not None:
+        retry_delay = self._job.backoff.record(outcome)
+        if retry_delay is not None:
             # No instance can acquire the lock until the retry is due. End that cooldown no later
             # than the deadline for retrying, so that it cannot block the next scheduled run.
             retry_delay = min(retry_delay, self._find_start_deadline(tick) - time.time())
@@ -282,7 +281,8 @@ class CronRunner:
         """
         give_up_at = clock.now() + max(lease.ttl, self._next_tick - time.time())
         while self._unrecorded_tick is not None:
-            if (error := await self._record(lease, self._unrecorded_tick)) is not None:
+            error = await self._record(lease, self._unrecorded_tick)
+            if error is not None:
                 is_temporary = isinstance(error, ServerUnreachableError | PermissionDeniedError)
                 if not is_temporary or clock.now() >= give_up_at:
                     raise error
@@ -301,7 +301,8 @@ class CronRunner:
             name=f"aiodlock tick record {lease.name!r}",
         )
         cancelled = await wait_shielded(task, timeout=math.inf)
-        if (error := task.exception()) is None:
+        error = task.exception()
+        if error is None:
             self._unrecorded_tick = None
         elif tick != self._warned_tick:
             self._warned_tick = tick

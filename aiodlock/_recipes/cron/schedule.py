@@ -93,9 +93,11 @@ class CronSchedule:
         # When clocks go back at the end of daylight saving time, some local times occur twice. If
         # `start` is the first 01:30, for example, the second 01:15 is still in the future. Begin
         # the search early enough to include such times.
-        repeated = timedelta(seconds=start.replace(fold=1).timestamp() - start.timestamp())
-        for local in CronSim(self._minute_expression, start.replace(tzinfo=None) - repeated):
-            minute = int(local.replace(tzinfo=self._zone, fold=fold).timestamp())
+        repeated_s = start.replace(fold=1).timestamp() - start.timestamp()
+        search_start = start.replace(tzinfo=None) - timedelta(seconds=repeated_s)
+        for local in CronSim(self._minute_expression, search_start):
+            aware = local.replace(tzinfo=self._zone, fold=fold)
+            minute = int(aware.timestamp())
             # Omit local times that do not exist because the clocks jump forward.
             if self.to_datetime(minute).replace(tzinfo=None) == local:
                 yield minute
@@ -114,7 +116,8 @@ class CronSchedule:
             return DueTicks(None, (first, latest))
         if latest == first:
             return DueTicks(latest, None)
-        return DueTicks(latest, (first, self._find_latest(first, latest - 1)))
+        last_skipped = self._find_latest(first, latest - 1)
+        return DueTicks(latest, (first, last_skipped))
 
     def _find_latest(self, first: int, until: float) -> int:
         """Return the last scheduled time up to and including `until`.
@@ -127,7 +130,8 @@ class CronSchedule:
         # one. Use a binary search to find the first second `t` for which `find_next(t) > until`.
         # That second is the last scheduled time in the range.
         seconds = range(first, math.floor(until) + 1)
-        return seconds[bisect.bisect_right(seconds, until, key=self.find_next)]
+        index = bisect.bisect_right(seconds, until, key=self.find_next)
+        return seconds[index]
 
 
 def _parse_cron(cron: object) -> tuple[list[int], str]:
@@ -140,7 +144,9 @@ def _parse_cron(cron: object) -> tuple[list[int], str]:
     if not isinstance(cron, str):
         raise TypeError(f"{_CRON_REQUIREMENT}; got {cron!r}")
     fields = cron.split()
-    second_field = fields.pop(0) if len(fields) == 6 else "0"
+    second_field = "0"
+    if len(fields) == 6:
+        second_field = fields.pop(0)
     minute_expression = " ".join(fields)
     try:
         first_match = next(CronSim(cron, _START_OF_2000), None)
@@ -151,7 +157,8 @@ def _parse_cron(cron: object) -> tuple[list[int], str]:
     if first_match is None:
         raise ValueError(f"{_CRON_REQUIREMENT}; got {cron!r} (no date matches)")
     matches = itertools.islice(CronSim(f"{second_field} * * * * *", _START_OF_2000), 60)
-    return sorted({match.second for match in matches}), minute_expression
+    seconds = sorted({match.second for match in matches})
+    return seconds, minute_expression
 
 
 def _parse_timezone(timezone: object) -> tzinfo:

@@ -46,7 +46,8 @@ class PartitionGroup:
 
     def make_item_lock(self, name: str) -> Lock:
         """Return the lock for one item."""
-        lock_name = validate_stable_name(":".join((self.name, validate_name(name))))
+        validate_name(name)
+        lock_name = validate_stable_name(":".join((self.name, name)))
         return Lock(self._get_or_create_runtime, lock_name, self._standby_options)
 
     def make_item_locks(self, items: object) -> dict[str, Lock]:

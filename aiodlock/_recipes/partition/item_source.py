@@ -74,8 +74,9 @@ class ItemSource:
                 RepeatedCancellation(load_task, self._group.name)
                 if cancelled := await wait_shielded(load_task, timeout=math.inf):
                     raise cancelled
-        if load_task.result().keys() != self.locks.keys():
-            self.locks = load_task.result()
+        locks = load_task.result()
+        if locks.keys() != self.locks.keys():
+            self.locks = locks
             self._on_change()
 
     async def _fetch_items(self) -> dict[str, Lock]:

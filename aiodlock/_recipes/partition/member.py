@@ -192,14 +192,16 @@ class PartitionMember:
                 self._item_source.reload_requested.set()
             self._member_tokens = member_tokens
             self._restart_free_item_search()
-        deadline = clock.now() + min(_BALANCE_INTERVAL_S, snapshot.holders[0].ttl_left or 0.0)
-        target_count = compute_quota(
-            len(self._item_source.locks), len(member_tokens), member_tokens.index(lease.owner_token)
-        )
-        target_count += len(self._extra_items.intersection(self._list_assigned_items()))
-        self._cancel_workers(self._list_assigned_items()[target_count:])
+        shortest_ttl_s = snapshot.holders[0].ttl_left or 0.0
+        deadline = clock.now() + min(_BALANCE_INTERVAL_S, shortest_ttl_s)
+        member_index = member_tokens.index(lease.owner_token)
+        target_count = compute_quota(len(self._item_source.locks), len(member_tokens), member_index)
+        assigned_items = self._list_assigned_items()
+        target_count += len(self._extra_items.intersection(assigned_items))
+        self._cancel_workers(assigned_items[target_count:])
         next_search_at = await self._acquire_free_items(target_count)
-        return max(_MIN_BALANCE_INTERVAL_S, min(deadline, next_search_at) - clock.now())
+        next_balance_at = min(deadline, next_search_at)
+        return max(_MIN_BALANCE_INTERVAL_S, next_balance_at - clock.now())
 
     async def _acquire_free_items(self, target_count: int) -> float:
         """Acquire free items until this member owns `target_count` items.
@@ -221,17 +223,14 @@ class PartitionMember:
         for start in range(0, len(due), _INSPECT_BATCH_SIZE):
             # Inspect each lock before trying to acquire it. This costs an extra request, but avoids
             # failed attempts, which could send thousands of `not_acquired` events to the observer.
-            free_items = await self._find_free_items(
-                name for _, name in due[start : start + _INSPECT_BATCH_SIZE]
-            )
+            batch = due[start : start + _INSPECT_BATCH_SIZE]
+            free_items = await self._find_free_items(name for _, name in batch)
             capacity = max(0, target_count - len(self._list_assigned_items()))
             workers = [self._start_worker(name) for name in free_items[:capacity]]
             for worker in workers:
                 await worker.attempt_finished.wait()
-            if (
-                len(self._list_assigned_items()) >= target_count
-                or clock.now() > now + _BALANCE_INTERVAL_S
-            ):
+            has_enough_items = len(self._list_assigned_items()) >= target_count
+            if has_enough_items or clock.now() > now + _BALANCE_INTERVAL_S:
                 break
         return min(self._get_unassigned_check_times().values(), default=math.inf)
 
@@ -249,9 +248,8 @@ class PartitionMember:
             grace_period_s = max(self._group.join_lock.ttl, 4 * self._compute_search_interval())
             await asyncio.sleep(max(grace_period_s, self._item_source.refresh_interval))
             unassigned = list(self._get_unassigned_check_times())
-            free_items = await self._find_free_items(
-                random.sample(unassigned, min(len(unassigned), _INSPECT_BATCH_SIZE))
-            )
+            sample_size = min(len(unassigned), _INSPECT_BATCH_SIZE)
+            free_items = await self._find_free_items(random.sample(unassigned, sample_size))
             deadline = clock.now() + grace_period_s
             while free_items and clock.now() < deadline:
                 await asyncio.sleep(grace_period_s / 4)
@@ -288,10 +286,9 @@ class PartitionMember:
         The longer the group's members and items stay unchanged, the less often the lock is checked.
         However, it is always checked again by the time the holder's lease would expire.
         """
-        delay = min(
-            self._compute_search_interval(),
-            2 * _MIN_BALANCE_INTERVAL_S + (clock.now() - self._changed_at) / 2,
-        )
+        max_delay = self._compute_search_interval()
+        unchanged_s = clock.now() - self._changed_at
+        delay = min(max_delay, 2 * _MIN_BALANCE_INTERVAL_S + unchanged_s / 2)
         try:
             info = await self._group.make_item_lock(name).inspect()
         except LockError as error:
@@ -330,9 +327,10 @@ class PartitionMember:
         self._extra_items.clear()
         previous = self._next_check_at
         self._changed_at = clock.now()
-        self._next_check_at = {
-            name: min(previous.get(name, 0), -random.random()) for name in self._item_source.locks
-        }
+        self._next_check_at = {}
+        for name in self._item_source.locks:
+            random_past_time = -random.random()
+            self._next_check_at[name] = min(previous.get(name, 0), random_past_time)
 
     def _start_worker(self, name: str) -> ItemWorker:
         # Clean up in a done callback. A `finally` block in the task would not run if the task were

@@ -70,7 +70,8 @@ class Partitioner:
             WrongLockTypeError: The key holds other data or a different type of lock.
             TypeError, ValueError: `item` is invalid.
         """
-        return (await self._group.make_item_lock(item).inspect()).holder
+        info = await self._group.make_item_lock(item).inspect()
+        return info.holder
 
     async def __aenter__(self) -> Self:
         if self._make_member is None:
@@ -110,7 +111,8 @@ class Partitioner:
             if not task.get_loop().is_closed():
                 task.get_loop().call_soon_threadsafe(task.cancel)
             return
-        if await scope.uncancel(error):
+        is_own_cancellation = await scope.uncancel(error)
+        if is_own_cancellation:
             error = None
         cancelled = await self._stop_member()
         failure = None if task.cancelled() else task.exception()
