@@ -81,8 +81,8 @@ def is_redis_url(url: str) -> bool:
 
 
 def _get_backend_package(url: str) -> _Package:
-    scheme = url.partition("://")[0]
+    scheme, _, _ = url.partition("://")
     # SQLAlchemy appends the driver to the scheme, as in `postgresql+asyncpg://`.
     if scheme.startswith("postgres"):
-        scheme = scheme.partition("+")[0]
+        scheme, _, _ = scheme.partition("+")
     return _BACKEND_PACKAGES.get(scheme, "redis")

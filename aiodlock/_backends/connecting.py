@@ -54,8 +54,9 @@ async def open_connection(
     attempts: list[asyncio.Task[_T]] = []
 
     def start() -> asyncio.Task[_T]:
-        attempts.append(asyncio.create_task(run_connect(connect), name="aiodlock connect"))
-        return attempts[-1]
+        attempt = asyncio.create_task(run_connect(connect), name="aiodlock connect")
+        attempts.append(attempt)
+        return attempt
 
     async def discard_attempts(*, keep: asyncio.Task[_T] | None) -> None:
         unused = [attempt for attempt in attempts if attempt is not keep]
@@ -126,7 +127,8 @@ async def connect_to_any(
             )
             for attempt in done:
                 if not attempt.exception():
-                    return attempts.pop(attempt), attempt.result()
+                    target = attempts.pop(attempt)
+                    return target, attempt.result()
         errors = [error for attempt in attempts if (error := attempt.exception())]
         raise BaseExceptionGroup("all connection attempts failed", errors)
     finally:

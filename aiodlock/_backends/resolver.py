@@ -100,7 +100,8 @@ class AddressRotation:
         endpoint = self.current.endpoint
         resolved = await resolve_endpoint(endpoint)
         addresses = list(self._addresses)
-        index = [address.endpoint for address in addresses].index(endpoint) + 1
+        endpoints = [address.endpoint for address in addresses]
+        index = endpoints.index(endpoint) + 1
         addresses[index:index] = [address for address in resolved if address not in addresses]
         self._addresses = deque(
             address for address in addresses if address.endpoint != endpoint or address in resolved
@@ -135,7 +136,8 @@ async def probe_servers(
             async with asyncio.timeout(timeout):
                 addresses = await resolve_endpoint(endpoint)
         except OSError as error:
-            return [TransientError(f"{endpoint}: {str(error) or 'name resolution timed out'}")]
+            reason = str(error) or "name resolution timed out"
+            return [TransientError(f"{endpoint}: {reason}")]
         results = await asyncio.gather(*map(probe, addresses), return_exceptions=True)
         families: dict[bool, list[_T | BaseException]] = {}
         for address, result in zip(addresses, results, strict=True):
@@ -144,7 +146,9 @@ async def probe_servers(
         return max(families.values(), key=_count_successes)
 
     outcomes: list[_T | TransientError] = []
-    for results in await asyncio.gather(*map(probe_endpoint, dict.fromkeys(endpoints))):
+    unique_endpoints = dict.fromkeys(endpoints)
+    results_by_endpoint = await asyncio.gather(*map(probe_endpoint, unique_endpoints))
+    for results in results_by_endpoint:
         for result in results:
             if isinstance(result, BaseException) and not isinstance(result, TransientError):
                 raise result

@@ -73,12 +73,15 @@ def _create_driver_adapter(connection: object) -> SqlAdapter:
 
 def _is_instance(connection: object, *class_paths: str) -> bool:
     """Like `isinstance()`, but takes qualified names. Ignores modules that are not imported."""
-    paths = (path.rpartition(".") for path in class_paths)
-    classes = tuple(getattr(sys.modules.get(module), name, ()) for module, _, name in paths)
+    classes: list[Any] = []
+    for path in class_paths:
+        module_name, _, class_name = path.rpartition(".")
+        module = sys.modules.get(module_name)
+        classes.append(getattr(module, class_name, ()))
     # Monitoring tools often wrap a connection in a proxy whose `__class__` attribute returns the
     # connection's class. asyncpg customizes `isinstance()` in a way that rejects these proxies, so
     # check `__class__` directly.
-    return issubclass(connection.__class__, classes)
+    return issubclass(connection.__class__, tuple(classes))
 
 
 class _DriverAdapter:

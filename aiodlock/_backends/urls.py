@@ -172,7 +172,9 @@ def normalize_url(url: object) -> str:
         )
     if not text.isprintable():
         raise ValueError("Invalid URL: it contains a line break or another invisible character")
-    return f"{scheme[1].lower()}://{text[scheme.end() :]}"
+    scheme_name = scheme[1].lower()
+    rest = text[scheme.end() :]
+    return f"{scheme_name}://{rest}"
 
 
 def parse_url(url: str, *, default_port: int, example: str) -> ParsedUrl:
@@ -233,7 +235,8 @@ def parse_endpoint(text: str, default_port: int) -> Endpoint:
     try:
         parts = urlsplit(f"//{text}")
         host = unquote(parts.hostname or "")
-        if not text or (text.count(":") > 1 and not text.startswith("[")):
+        is_bare_ipv6 = text.count(":") > 1 and not text.startswith("[")
+        if not text or is_bare_ipv6:
             raise ValueError
         if not host.startswith("/") and not re.fullmatch(rb"[\w.:%-]*", host.encode("idna")):
             raise ValueError

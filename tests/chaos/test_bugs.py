@@ -155,8 +155,8 @@ BUGS = {
     "ZooKeeper: a release takes a lost connection for an expired session": DeliberateBug(
         SourceMutation(
             "aiodlock/_backends/zookeeper/contender.py",
-            "queue.session.has_ended and (self._znode or self.is_in_doubt)",
-            "queue.session.is_connecting and (self._znode or self.is_in_doubt)",
+            "queue.session.has_ended and may_exist",
+            "queue.session.is_connecting and may_exist",
         ),
         "zookeeper",
         "kill a majority",

@@ -131,7 +131,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         name = self._names_by_token.pop(token, None)
         if name is not None:
             contenders = self._local_waiters[name].contenders
-            self._watcher.unregister(contenders.pop(token))
+            contender = contenders.pop(token)
+            self._watcher.unregister(contender)
             if not contenders:
                 del self._local_waiters[name]
             elif not self.is_subscribed:
@@ -139,7 +140,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
 
     def _wake_first_waiter(self, contenders: dict[str, EtcdContender]) -> None:
         """Wake this client's first waiter, which did not read the queue while another was ahead."""
-        if queued := [contender for contender in contenders.values() if contender.revision]:
+        queued = [contender for contender in contenders.values() if contender.revision]
+        if queued:
             first = min(queued, key=lambda contender: contender.revision)
             self._waiters[first.token].wake()
 
@@ -190,9 +192,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         # The TTL of an etcd lease is rounded up to whole seconds, so the lease may last longer than
         # requested. Limit the deadline to the requested TTL.
         if isinstance(result, Granted):
-            return result._replace(
-                deadline=min(result.deadline, clock.compute_deadline(requested_at, ttl_ms))
-            )
+            ttl_deadline = clock.compute_deadline(requested_at, ttl_ms)
+            return result._replace(deadline=min(result.deadline, ttl_deadline))
         if waiter is not None and contender.predecessors:
             self._watcher.register(contender, waiter.wake)
         return result

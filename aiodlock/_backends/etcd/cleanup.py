@@ -87,7 +87,8 @@ class CooldownExpiryTracker:
     def observe(self, lease_id: str, ttl_left: float) -> float:
         """Record a cooldown's reported TTL, and return an upper bound on its remaining time."""
         now = clock.now()
-        ends_at = min(self._ends_at.pop(lease_id, math.inf), now + ttl_left)
+        previous_ends_at = self._ends_at.pop(lease_id, math.inf)
+        ends_at = min(previous_ends_at, now + ttl_left)
         self._ends_at[lease_id] = ends_at
         if len(self._ends_at) > _MAX_OBSERVED_COOLDOWNS:
             self._ends_at.popitem(last=False)

@@ -232,7 +232,8 @@ class EtcdGateway:
 
     async def _post(self, method: str, auth_header: str, body: Json) -> tuple[ServerAddress, Json]:
         async with self._send_with_failover(f"/v3/{method}", auth_header, body) as response:
-            return response.member, parse_response(await response.read())
+            content = await response.read()
+            return response.member, parse_response(content)
 
     def _check_response(
         self, member: ServerAddress, response: Json, ignore_code: int | None

@@ -127,7 +127,9 @@ class EtcdContender:
             ttl, unless_exists=self._lock_range, on_failure=[{"request_range": self._holder_query}]
         )
         if self.revision:
-            if not await self._replace_outdated_lease(ttl, _compute_required_lease_expiry(ttl)):
+            valid_until = _compute_required_lease_expiry(ttl)
+            is_stored = await self._replace_outdated_lease(ttl, valid_until)
+            if not is_stored:
                 raise TransientError("the lock's key was deleted during an etcd leader election")
             return self.make_grant(ttl)
         range_response = response["responses"][0]["response_range"]
@@ -175,7 +177,8 @@ class EtcdContender:
             self.seen_revision = get_revision(response)
             self._listed_at = clock.now()
             if predecessors:
-                return QueueStatus(holder, int(oldest["count"]) - 1, len(predecessors) - 1)
+                waiters = int(oldest["count"]) - 1
+                return QueueStatus(holder, waiters, queue_position=len(predecessors) - 1)
             if await self._renew_key(ttl, _compute_required_lease_expiry(ttl)):
                 return self.make_grant(ttl)
         self._clear_key_state()
@@ -202,9 +205,11 @@ class EtcdContender:
         requested_at = clock.now()
         valid_until = max(self._valid_until, requested_at + ttl_ms / 1000)
         ttl = max(ttl_ms / 1000, self._valid_until - requested_at)
-        if self.revision and not self.is_abandoned and await self._renew_key(ttl, valid_until):
-            self._valid_until = valid_until
-            return clock.compute_deadline(requested_at, ttl_ms)
+        if self.revision and not self.is_abandoned:
+            is_renewed = await self._renew_key(ttl, valid_until)
+            if is_renewed:
+                self._valid_until = valid_until
+                return clock.compute_deadline(requested_at, ttl_ms)
         return NotOwned(await self._fetch_other_holder())
 
     # Releasing
@@ -334,7 +339,8 @@ class EtcdContender:
         A successful renewal does not prove this, because an etcd lease can still be renewed after
         its key has been deleted.
         """
-        entries = parse_entries(await self._gateway.request("kv/range", {"key": self.key}))
+        response = await self._gateway.request("kv/range", {"key": self.key})
+        entries = parse_entries(response)
         return bool(entries) and entries[0].revision == self.revision
 
     async def _replace_outdated_lease(self, ttl: float, valid_until: float) -> bool:
@@ -369,10 +375,8 @@ class EtcdContender:
         else:
             lease = await self._lease_pool.acquire(ttl, valid_until)
         old_lease, self.lease = self.lease, None
-        key_value = {
-            "key": self.key,
-            "value": build_key_payload(next(self._move_counter), is_cooldown=is_cooldown),
-        }
+        sequence = next(self._move_counter)
+        key_value = {"key": self.key, "value": build_key_payload(sequence, is_cooldown=is_cooldown)}
         is_owned = build_create_revision_condition({"key": self.key}, self.revision)
         is_newest = {**key_value, "target": "VALUE", "result": "LESS"}
         put = {"request_put": {**key_value, "lease": lease.id}}
@@ -397,7 +401,8 @@ class EtcdContender:
         return int(response.get("deleted", 0)) > 0
 
     async def _fetch_holder(self) -> LockEntry | None:
-        oldest = parse_entries(await self._gateway.request("kv/range", self._holder_query))
+        response = await self._gateway.request("kv/range", self._holder_query)
+        oldest = parse_entries(response)
         return oldest[0] if oldest else None
 
     async def _fetch_other_holder(self) -> str | None:

@@ -46,7 +46,8 @@ async def read_snapshot(
         waited_s = entry.waited_s
         remaining = await lease_pool.time_to_live(entry.lease_id)
         queue.append(WaiterRecord(entry.token, waited_s, remaining or 0.0))
-    return LockSnapshot((holder,), 1, tuple(queue), int(response["count"]) - 1, fencing_token)
+    waiters = int(response["count"]) - 1
+    return LockSnapshot((holder,), 1, tuple(queue), waiters, fencing_token)
 
 
 async def scan_names(

@@ -71,16 +71,14 @@ class LockEntry(NamedTuple):
 
 def parse_entries(response: Json) -> list[LockEntry]:
     """Return the entries in a range response."""
-    return [
-        LockEntry(
-            kv["key"],
-            decode_base64(kv["key"]).rpartition("/")[2],
-            int(kv["create_revision"]),
-            kv.get("lease", "0"),
-            decode_base64(kv.get("value", "")),
-        )
-        for kv in response.get("kvs", ())
-    ]
+    entries = []
+    for kv in response.get("kvs", ()):
+        _, _, token = decode_base64(kv["key"]).rpartition("/")
+        revision = int(kv["create_revision"])
+        lease_id = kv.get("lease", "0")
+        payload = decode_base64(kv.get("value", ""))
+        entries.append(LockEntry(kv["key"], token, revision, lease_id, payload))
+    return entries
 
 
 def build_key_payload(sequence: int, *, is_cooldown: bool = False) -> str:

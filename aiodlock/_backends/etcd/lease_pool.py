@@ -67,13 +67,10 @@ class EtcdLeasePool:
         lease = next((lease for lease in reversed(self._idle) if lease.ttl_s == ttl_s), None)
         if lease is not None:
             self._idle.remove(lease)
-            if (
-                lease.expires_at > clock.now()
-                and self.is_from_current_term(lease)
-                and await self.keep_alive(lease, valid_until)
-                and lease.connections_opened == self._gateway.connections_opened
-            ):
-                return lease
+            if lease.expires_at > clock.now() and self.is_from_current_term(lease):
+                is_alive = await self.keep_alive(lease, valid_until)
+                if is_alive and lease.connections_opened == self._gateway.connections_opened:
+                    return lease
         return await self.grant(ttl)
 
     async def grant(self, ttl: float) -> EtcdLease:
@@ -133,7 +130,9 @@ class EtcdLeasePool:
         response = await self._gateway.request(
             "lease/timetolive", {"ID": lease_id}, ignore_code=NOT_FOUND
         )
-        remaining = min(int(response.get("TTL", 0)) + 1, int(response.get("grantedTTL", 0)))
+        reported_s = int(response.get("TTL", 0))
+        granted_s = int(response.get("grantedTTL", 0))
+        remaining = min(reported_s + 1, granted_s)
         return float(max(0, remaining))
 
     async def aclose(self) -> None:
@@ -146,7 +145,8 @@ class EtcdLeasePool:
             with contextlib.suppress(TransientError, LockError, TimeoutError):
                 async with asyncio.timeout(_CLOSE_TIMEOUT_S):
                     while self._idle:
-                        await self.revoke(self._idle.pop().id)
+                        lease = self._idle.pop()
+                        await self.revoke(lease.id)
 
         await asyncio.gather(*(revoke_idle() for _ in range(_CLOSE_CONCURRENCY)))
 

@@ -208,10 +208,12 @@ class HttpClient:
         if self._session.closed:
             raise ConnectionAbortedError("the client was closed")
         tls = self._tls
-        if tls and not self.has_idle_connection(state.member) and tls.reload_if_changed():
-            # The TLS files have changed. Close the idle connections, because aiohttp will not reuse
-            # them with the new TLS context.
-            self.abort(lambda user: user.is_done)
+        if tls and not self.has_idle_connection(state.member):
+            was_reloaded = tls.reload_if_changed()
+            if was_reloaded:
+                # The TLS files have changed. Close the idle connections, because aiohttp will not
+                # reuse them with the new TLS context.
+                self.abort(lambda user: user.is_done)
         endpoint = state.member.endpoint
         connector.on_connect[task] = on_connect
         try:

@@ -72,9 +72,8 @@ class DeletionWatcher:
         """Arrange for `wake` to be called once, when `contender` should recheck the queue."""
         while contender.predecessors and self._is_deleted(contender.predecessors[-1]):
             contender.predecessors.pop()
-        if contender.predecessors and (
-            contender.seen_revision >= self._start_revision or not self.is_subscribed
-        ):
+        may_have_missed = self.is_subscribed and contender.seen_revision < self._start_revision
+        if contender.predecessors and not may_have_missed:
             self._waiters_by_predecessor[contender.predecessors[-1].key] = contender, wake
         else:
             contender.predecessors = []

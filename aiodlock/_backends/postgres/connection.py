@@ -123,7 +123,8 @@ class PostgresDatabase:
         raise _combine_errors(errors)
 
     async def _connect_to_host(self, host: str, **login: str | None) -> Any:
-        ips = sorted(await _resolve_host(host), key=lambda ip: ip != self._last_ip)
+        resolved = await _resolve_host(host)
+        ips = sorted(resolved, key=lambda ip: ip != self._last_ip)
         options = self._url.options
         if len(self._hosts) > 1 or len(ips) > 1:
             options = {"target_session_attrs": "read-write", **options}
@@ -197,7 +198,8 @@ class PostgresDatabase:
 def translate_error(error: BaseException, name: str) -> PermissionDeniedError | TransientError:
     """Convert an error from a call for lock `name` to a permanent or a transient error."""
     sqlstate = getattr(error, "sqlstate", None) or ""
-    message = str(error).partition("\n")[0] or type(error).__name__
+    first_line, _, _ = str(error).partition("\n")
+    message = first_line or type(error).__name__
     translated: PermissionDeniedError | TransientError
     if sqlstate in _MISSING_SCHEMA_SQLSTATES:
         translated = PermissionDeniedError(
@@ -248,14 +250,17 @@ def _combine_errors(errors: Sequence[Exception]) -> Exception:
     all_denied = all(isinstance(failure, PermissionDeniedError) for failure in translated)
     if len(errors) == 1 or all_denied:
         return errors[0]
-    return ConnectionError("; ".join(dict.fromkeys(map(str, translated))))
+    unique_messages = dict.fromkeys(map(str, translated))
+    return ConnectionError("; ".join(unique_messages))
 
 
 async def _resolve_host(host: str) -> Sequence[str | None]:
     """Return the IP addresses of `host`, or `[None]` if it needs no DNS lookup."""
-    name = unquote(host.partition(":")[0])
+    encoded_name, _, _ = host.partition(":")
+    name = unquote(encoded_name)
     # Skip the DNS lookup for a Unix socket path, an IPv6 address, or an empty name (for which
     # asyncpg uses PGHOST).
     if not name or name.startswith(("/", "[")):
         return [None]
-    return [address.ip for address in await resolve_endpoint(Endpoint(name, 0))]
+    addresses = await resolve_endpoint(Endpoint(name, 0))
+    return [address.ip for address in addresses]

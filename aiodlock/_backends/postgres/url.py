@@ -204,7 +204,8 @@ def _configure_tls(
         Otherwise None, and asyncpg sets up TLS itself.
     """
     needing_tls: list[str] = [name for name in _TLS_OPTIONS if name in options]
-    if options.pop("ssl", "disable") not in _OPTIONAL_TLS_MODES:
+    ssl_option = options.pop("ssl", "disable")
+    if ssl_option not in _OPTIONAL_TLS_MODES:
         needing_tls.append("ssl")
     if requires_channel_binding:
         needing_tls.append("channel_binding")
@@ -226,7 +227,8 @@ def _configure_tls(
         options["sslmode"] = "verify-full"
     has_default_root = os.path.exists(os.path.expanduser("~/.postgresql/root.crt"))  # noqa: PTH110, PTH111
     has_root = root or has_default_root or "service" in options
-    if root != "system" and (has_root or options.get("sslmode") != "verify-full"):
+    is_root_missing = not has_root and options.get("sslmode") == "verify-full"
+    if root != "system" and not is_root_missing:
         url.check_files_exist((*_TLS_FILES, "sslcrl"))
         return None
     return _create_system_tls_context(url, options)

@@ -372,9 +372,21 @@ def build_release_call(
     return ReleaseWithCooldownCall(acquisition, context, cooldown_until=cooldown_until)
 
 
+def is_cleanup_incomplete(reply: list[Any]) -> bool:
+    """Return whether `reply` is from an acquire script that stopped early."""
+    is_refused = reply[0] == 0
+    if not is_refused:
+        return False
+    remaining_ms: int = reply[2]
+    return remaining_ms == CLEANUP_INCOMPLETE
+
+
 def is_valid_shared_release_reply(reply: list[Any]) -> bool:
     """Return whether `reply` is a status (0 or 1) followed by any number of owner tokens."""
-    return bool(reply) and reply[0] in (0, 1) and all(type(value) is bytes for value in reply[1:])
+    if not reply:
+        return False
+    status, *owner_tokens = reply
+    return status in (0, 1) and all(type(token) is bytes for token in owner_tokens)
 
 
 def wake_listed_waiters(context: ClientContext, reply: Any) -> None:
@@ -449,7 +461,8 @@ def build_shared_extend_call(lease: LeaseRef[AcquisitionState], ttl_ms: int) -> 
     """
     name = lease.acquisition.name
     keys = lease.acquisition.get_backend_state().keys
-    args = lease.acquisition.token, str(ttl_ms), str(tokens.parse_fencing_token(lease.value))
+    fencing_token = tokens.parse_fencing_token(lease.value)
+    args = lease.acquisition.token, str(ttl_ms), str(fencing_token)
     return _SharedHolderCall(SHARED_EXTEND, name, [keys.lock, keys.grants], *args)
 
 
@@ -488,10 +501,12 @@ class AdoptCall(AcquireCall):
 
     def parse_reply(self, reply: list[Any]) -> Granted | Refused:
         """Return the granted lease, or raise `LeaseLostError` if the ticket is no longer valid."""
-        if reply[0] != 0:
+        is_refused = reply[0] == 0
+        if not is_refused:
             return super().parse_reply(reply)
         self._acquisition.needs_release = bool(self._state.pending_connection_ids)
-        raise make_invalid_ticket_error(self._acquisition.ticket, decode_text(reply[1]))
+        current_value = decode_text(reply[1])
+        raise make_invalid_ticket_error(self._acquisition.ticket, current_value)
 
 
 class GetResultOrAcquireCall(AcquireCall):
@@ -511,7 +526,8 @@ class GetResultOrAcquireCall(AcquireCall):
 
     def parse_reply(self, reply: list[Any]) -> Granted | Refused:
         """Parse the reply. Raises `CachedResultFound` if it contains a cached result."""
-        if reply[0] != 3:
+        is_result = reply[0] == 3
+        if not is_result:
             return super().parse_reply(reply)
         self._acquisition.needs_release = bool(self._state.pending_connection_ids)
         raise CachedResultFound(decode_text(reply[1]))

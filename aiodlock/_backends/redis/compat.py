@@ -125,7 +125,8 @@ def check_cluster_support() -> None:
         RuntimeError: redis-py is too old, or lacks an undocumented attribute that aiodlock uses.
     """
     # Cluster support is not tested with older versions.
-    version = tuple(map(int, redis.__version__.split(".")[:2]))
+    major_and_minor = redis.__version__.split(".")[:2]
+    version = tuple(map(int, major_and_minor))
     if version < (7, 4):
         raise RuntimeError(
             f"Redis Cluster requires redis-py 7.4 or newer, found {redis.__version__}. "

@@ -96,7 +96,8 @@ class RedisFactory(_BaseRedisFactory):
         if self._url is None:  # The client was supplied by the user, or uses fakeredis.
             return
         options: dict[str, Any] = {**self._url.options, "password": None}
-        provider = _CredentialProvider(credentials, options.pop("username", ""))
+        default_user = options.pop("username", "")
+        provider = _CredentialProvider(credentials, default_user)
         options["credential_provider"] = provider
         if not HAS_ASYNC_CREDENTIALS:
             options["redis_connect_func"] = provider.log_in
@@ -238,11 +239,12 @@ class QuorumFactory(_BaseRedisFactory):
     def create_backend(
         self, *, prefix: str, client_id: str, request_timeout: float
     ) -> QuorumBackend:
+        router_factories = {
+            factory.address: functools.partial(factory.create_router, request_timeout)
+            for factory in self._node_factories
+        }
         return QuorumBackend(
-            {
-                factory.address: functools.partial(factory.create_router, request_timeout)
-                for factory in self._node_factories
-            },
+            router_factories,
             servers=[factory.server for factory in self._node_factories],
             fencing=self._fencing,
             prefix=prefix,

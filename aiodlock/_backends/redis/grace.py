@@ -279,7 +279,8 @@ class GraceBackend(RedisBackend):
     ) -> _ExtendResult:
         """Try to restore a lease that the server does not have, and extend it if that succeeds."""
         try:
-            if not await self._restore(lease, deadline, is_wanted=lambda: lease.is_held):
+            is_restored = await self._restore(lease, deadline, is_wanted=lambda: lease.is_held)
+            if not is_restored:
                 return not_owned
         except (LockError, TransientError) as error:
             return error
@@ -427,10 +428,11 @@ class GraceBackend(RedisBackend):
         # margin that is used for lease TTLs.
         timeout_ms = math.floor(timeout * 1000)
         valid_ms = math.floor(clock.compute_deadline(0, timeout_ms) * 1000)
+        ttl_ms = max(1, clock.to_milliseconds(expires_at - now))
         call = _RestoreCall(
             acquisition,
             value,
-            str(max(1, clock.to_milliseconds(expires_at - now))),
+            str(ttl_ms),
             decode_text(status.marker),
             str(status.server_time_ms + valid_ms),
         )

@@ -134,7 +134,8 @@ def _merge_holder_records(
     # token.
     token_counts = Counter(record.fencing_token for record in records)
     fencing_token, node_count = token_counts.most_common(1)[0]
-    deciding_record = sorted(records, key=_ttl_sort_key, reverse=True)[majority - 1]
+    longest_first = sorted(records, key=_ttl_sort_key, reverse=True)
+    deciding_record = longest_first[majority - 1]
     is_reader = any(record.access == "read" for record in records)
     is_token_agreed = fencing and node_count >= majority
     base_record = next(record for record in records if record.fencing_token == fencing_token)

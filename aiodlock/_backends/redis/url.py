@@ -135,7 +135,8 @@ def parse_redis_url(url: str) -> RedisUrl:
         RuntimeError: The installed redis-py is not supported.
     """
     check_redis_py_internals()
-    topology = _get_topology(url.partition("://")[0])
+    url_scheme, _, _ = url.partition("://")
+    topology = _get_topology(url_scheme)
     if topology == "cluster":
         check_cluster_support()
     port = 26379 if topology == "sentinel" else 6379
@@ -144,7 +145,8 @@ def parse_redis_url(url: str) -> RedisUrl:
     endpoints = _get_endpoints(parsed, topology, port)
     query = dict(parsed.options)
     sentinel_query = {}
-    uses_tls = parsed.scheme.partition("+")[0] in ("rediss", "valkeys")
+    base_scheme, _, _ = parsed.scheme.partition("+")
+    uses_tls = base_scheme in ("rediss", "valkeys")
     if _parse_boolean(parsed, "ssl", default=uses_tls) != uses_tls:
         raise parsed.make_option_error("ssl", "contradicts the scheme; rediss:// selects TLS")
     if topology == "sentinel":
@@ -201,7 +203,8 @@ def _get_endpoints(url: ParsedUrl, topology: Topology, port: int) -> tuple[Endpo
         )
     # Remove duplicates, because a Sentinel that is listed twice would count twice in a majority.
     endpoints = url.endpoints or (Endpoint("", port),)
-    return tuple(dict.fromkeys(Endpoint(host or "localhost", port) for host, port in endpoints))
+    with_hosts = (Endpoint(host or "localhost", port) for host, port in endpoints)
+    return tuple(dict.fromkeys(with_hosts))
 
 
 def _parse_path(url: ParsedUrl, topology: Topology) -> tuple[str, dict[str, Any]]:
@@ -304,7 +307,9 @@ def _is_valid_option(name: str, value: str, scheme: str, topology: Topology) -> 
         pool = ConnectionPool(**options)
         pool.connection_class(**pool.connection_kwargs)
         if topology == "cluster":
-            RedisUrl("", topology, (Endpoint("localhost", 1),), "", options, {}).create_client()
+            endpoint = Endpoint("localhost", 1)
+            cluster_url = RedisUrl("", topology, (endpoint,), "", options, {})
+            cluster_url.create_client()
     except _OPTION_ERRORS:
         return False
     return True

@@ -94,9 +94,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
     ) -> Granted | Refused:
         if self._uses_exact_paths:
             self._build_exact_path(acquisition.name)  # Reject an invalid name before connecting.
-        contender = acquisition.backend_state or ZooKeeperContender(
-            acquisition.token, self._requests, self._wake_waiter
-        )
+        contender = acquisition.backend_state
+        if contender is None:
+            contender = ZooKeeperContender(acquisition.token, self._requests, self._wake_waiter)
         acquisition.backend_state = contender
         acquisition.was_sent = True
         acquisition.needs_release = True
@@ -156,9 +156,8 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         contender = ZooKeeperContender(token, self._requests, self._wake_waiter)
 
         async def release() -> ReleaseResult:
-            contender.attach_to_queue(
-                LockQueue(self._get_or_create_any_session(), self.get_storage_key(name))
-            )
+            session = self._get_or_create_any_session()
+            contender.attach_to_queue(LockQueue(session, self.get_storage_key(name)))
             # The name of the holder's znode is not known here. Setting `is_in_doubt` makes
             # `release()` search the queue for the znode with this owner token.
             contender.is_in_doubt = True
@@ -170,13 +169,12 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         self, name: str, *, timeout: float, include_waiters: bool = False
     ) -> LockSnapshot:
         path = self.get_storage_key(name)
-        return await self._request_with_retry(
-            name,
-            lambda: LockQueue(self._get_or_create_any_session(), path).read_snapshot(
-                include_waiters=include_waiters
-            ),
-            timeout,
-        )
+
+        def make_request() -> Coroutine[Any, Any, LockSnapshot]:
+            session = self._get_or_create_any_session()
+            return LockQueue(session, path).read_snapshot(include_waiters=include_waiters)
+
+        return await self._request_with_retry(name, make_request, timeout)
 
     def get_storage_key(self, name: str) -> str:
         if self._uses_exact_paths:
@@ -201,14 +199,16 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         else:
             root = f"/{self._container_prefix}"
             start = root + _escape_znode_name(name_prefix)
-        siblings = await list_children(start.rpartition("/")[0])
+        parent, _, _ = start.rpartition("/")
+        siblings = await list_children(parent)
         pending = sorted((path for path in siblings if path.startswith(start)), reverse=True)
         names: set[str] = set()
         while pending and len(names) <= limit:
             batch_size = min(len(pending), LIST_CONCURRENCY)
             batch = [pending.pop() for _ in range(batch_size)]
             async for path, children in read_in_batches(batch, list_children):
-                others = [child for child in children if not parse_znode(child[len(path) + 1 :])]
+                name_start = len(path) + 1
+                others = [child for child in children if not parse_znode(child[name_start:])]
                 is_in_use = len(others) < len(children)
                 if is_in_use and (is_exact or path.endswith("}")):
                     name = path.removeprefix(root)
@@ -248,12 +248,11 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             for queue in queues
             if not all(contender.is_abandoned for contender in queue.contenders)
         }
-        await asyncio.gather(
-            *(
-                session.aclose(keep_znodes=session in holding_sessions)
-                for session in self._sessions.values()
-            )
-        )
+        closings = [
+            session.aclose(keep_znodes=session in holding_sessions)
+            for session in self._sessions.values()
+        ]
+        await asyncio.gather(*closings)
         await self._requests.drain()
         for queue in queues:
             for contender in tuple(queue.contenders):
@@ -270,7 +269,8 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         # Each segment of this path becomes a permanent znode, so no segment may be named like a
         # holder's znode. For example, creating "/a/b-lock-0000000001" would make the lock at "/a"
         # appear to be held forever.
-        if segment := next(filter(parse_znode, path.split("/")), None):
+        reserved_segments = filter(parse_znode, path.split("/"))
+        if segment := next(reserved_segments, None):
             raise PermissionDeniedError(
                 f"The path of lock {name!r} contains the segment {segment!r}. Lock holders "
                 "create znodes with names of this form, so the segment would be mistaken for a "
@@ -341,7 +341,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             for candidate in self._iter_live_sessions()
             if candidate.is_timeout_capped and ttl_ms >= candidate.max_ttl_ms
         )
-        session = next(capped_sessions, None) or self._get_or_create_session(ttl_ms)
+        session = next(capped_sessions, None)
+        if session is None:
+            session = self._get_or_create_session(ttl_ms)
         await session.ensure_connected()
         if ttl_ms > session.max_ttl_ms:
             raise protocol.RequestDeniedError(
@@ -377,7 +379,8 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         used_sessions = {session for session, _ in self._queues}
         for ttl_s, session in tuple(self._sessions.items()):
             if session not in used_sessions and session.last_used_at < now - _IDLE_TIMEOUT_S:
-                self._requests.start(self._sessions.pop(ttl_s).aclose())
+                del self._sessions[ttl_s]
+                self._requests.start(session.aclose())
             elif session.may_have_orphans:
                 self._requests.start(self._delete_orphaned_znodes(session))
         loop = asyncio.get_running_loop()

@@ -160,7 +160,8 @@ class ZooKeeperSession:
 
     async def refresh_login(self) -> bool:
         """Fetch the credentials again. If they have changed, log in with them and return True."""
-        if not await self._fetch_login():
+        has_changed = await self._fetch_login()
+        if not has_changed:
             return False
         connection = await self.ensure_connected()
         await connection.request(protocol.pack_auth(*self._logins[-1]))
@@ -200,7 +201,7 @@ class ZooKeeperSession:
             await cancel_and_wait(self._connect_task)
 
     def _start_connecting(self) -> None:
-        if not self.has_ended and (self._connect_task is None or self._connect_task.done()):
+        if not self.has_ended and not self.is_connecting:
             self._connect_task = create_shared_task(
                 run_connect(self._connect), name="aiodlock connect"
             )
@@ -220,15 +221,13 @@ class ZooKeeperSession:
             while len(failures) < len(self.servers):
                 server = self.servers.current
                 try:
-                    async with asyncio.timeout(
-                        self._compute_connect_timeout(attempt, len(failures))
-                    ):
+                    lookup_timeout_s = self._compute_connect_timeout(attempt, len(failures))
+                    async with asyncio.timeout(lookup_timeout_s):
                         server = await self.servers.resolve_current()
                         if self.url.has_login:
                             await self._fetch_login()
-                    await self._connect_to_server(
-                        server, self._compute_connect_timeout(attempt, len(failures))
-                    )
+                    connect_timeout_s = self._compute_connect_timeout(attempt, len(failures))
+                    await self._connect_to_server(server, connect_timeout_s)
                     return
                 except (OSError, TransientError, RequestDeniedError) as error:
                     failures.append((server, error))
@@ -315,9 +314,8 @@ class ZooKeeperSession:
         # the handshake with a sync request to make sure that the server is up to date.
         sent_at = clock.now()
         requested_ms = min(self._requested_timeout_ms, _MAX_TIMEOUT_MS)
-        connect_request = (
-            struct.pack(">iqi", 0, 0, self.timeout_ms or requested_ms) + self._credentials + b"\0"
-        )
+        header = struct.pack(">iqi", 0, 0, self.timeout_ms or requested_ms)
+        connect_request = header + self._credentials + b"\0"
         reply = await connection.handshake(connect_request)
         assert reply is not None
         reply.read_int()  # Skip the protocol version.
@@ -326,7 +324,8 @@ class ZooKeeperSession:
             self.has_ended = True
             return
         session_id = reply.read_bytes(8)
-        password = reply.read_bytes(reply.read_int())
+        password_size = reply.read_int()
+        password = reply.read_bytes(password_size)
         self._credentials = session_id + protocol.pack_fields(password)
         if not self.timeout_ms or timeout_ms < self.timeout_ms:
             self.timeout_ms = timeout_ms

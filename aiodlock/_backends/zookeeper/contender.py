@@ -124,7 +124,8 @@ class ZooKeeperContender:
                 "a longer 'ttl' when you create the lock"
             )
         deadline = queue.session.compute_deadline(ttl_ms)
-        if await connection.request(_pack_touch(queue, znode.name)) is None:
+        reply = await connection.request(_pack_touch(queue, znode.name))
+        if reply is None:
             return NotOwned(await _fetch_holder(queue, connection))
         # The lease may have expired during the request. In that case, the client is already
         # deleting the znode, so the extension fails even though the request succeeded.
@@ -279,7 +280,8 @@ class ZooKeeperContender:
         # Use a child watch to find out when the predecessor is deleted. The predecessor never has
         # children, so nothing else triggers this watch. A data watch would also fire whenever
         # another client wrote to the predecessor.
-        if await connection.request(protocol.pack_get_children(path, watch=True)):
+        reply = await connection.request(protocol.pack_get_children(path, watch=True))
+        if reply:
             return refused
         connection.watches.pop(path, None)
         return None
@@ -321,7 +323,10 @@ class ZooKeeperContender:
         if reply:
             queue.session.znode_owners.add(self)
             return reply.read_stat().czxid
-        if container_future is not None and await container_future is None:
+        if container_future is None:
+            return None
+        container_reply = await container_future
+        if container_reply is None:
             # The parent path given in the URL may not exist yet, so create any missing parts of it.
             parts = queue.path.split("/")
             for depth in range(2, len(parts)):
@@ -359,7 +364,8 @@ class ZooKeeperContender:
         """Delete the znode, and return whether it existed."""
         queue = self.queue
         existed = False
-        if queue is not None and not queue.session.has_ended and (self._znode or self.is_in_doubt):
+        may_exist = self._znode is not None or self.is_in_doubt
+        if queue is not None and not queue.session.has_ended and may_exist:
             connection = await queue.session.ensure_connected()
             if self.is_in_doubt:
                 await self._find_znode_after_lost_reply(queue, connection)

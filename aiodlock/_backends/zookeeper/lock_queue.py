@@ -155,7 +155,8 @@ class LockQueue:
         ]
         for znode, future in zip(listed, futures, strict=True):
             if reply := await future:
-                waited = max(0.0, time.time() - reply.read_stat().ctime_ms / 1000)
+                created_at = reply.read_stat().ctime_ms / 1000
+                waited = max(0.0, time.time() - created_at)
                 queue.append(WaiterRecord(znode.token, waited, znode.ttl_s))
         fencing_token = None
         if stat and holder_znode.build_lease_value() != holder_znode.token:

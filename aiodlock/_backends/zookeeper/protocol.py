@@ -188,10 +188,12 @@ class ReplyReader:
         return self.read_bytes(size).decode(errors="replace")
 
     def read_strings(self) -> list[str]:
-        return [self.read_string() for _ in range(self.read_int())]
+        count = self.read_int()
+        return [self.read_string() for _ in range(count)]
 
     def read_stat(self) -> ZnodeStat:
-        return ZnodeStat(*struct.unpack(">q8xq", self.read_bytes(24)))
+        czxid, ctime_ms = struct.unpack(">q8xq", self.read_bytes(24))
+        return ZnodeStat(czxid, ctime_ms)
 
 
 ReplyFuture = asyncio.Future[ReplyReader | None]
@@ -230,11 +232,13 @@ class ZooKeeperConnection(asyncio.Protocol):
 
     def handshake(self, connect_request: bytes) -> ReplyFuture:
         """Send the session handshake, which is the only request without a request ID (xid)."""
-        return self._enqueue(connect_request, None, self._create_future_and_schedule_flush())
+        future = self._create_future_and_schedule_flush()
+        return self._enqueue(connect_request, None, future)
 
     def request(self, request: bytes) -> ReplyFuture:
         """Queue `request`. All requests from one event loop iteration are written together."""
-        return self._enqueue_with_xid(request, self._create_future_and_schedule_flush())
+        future = self._create_future_and_schedule_flush()
+        return self._enqueue_with_xid(request, future)
 
     def request_coalesced(self, request: bytes) -> ReplyFuture:
         """Queue `request`, unless an identical request is already waiting to be sent.
@@ -278,7 +282,8 @@ class ZooKeeperConnection(asyncio.Protocol):
                     raise TransientError("the server's response is not a valid ZooKeeper message")
                 if end > len(buffer):
                     return
-                self._handle_reply(ReplyReader(bytes(buffer[4:end])))
+                message = bytes(buffer[4:end])
+                self._handle_reply(ReplyReader(message))
                 del buffer[:end]
         except TransientError as error:
             self.abort(str(error))
@@ -336,7 +341,8 @@ class ZooKeeperConnection(asyncio.Protocol):
         if self.closed.done() or self._transport.is_closing():
             return
         while self._coalesced:
-            self._enqueue_with_xid(*self._coalesced.popitem())
+            request, future = self._coalesced.popitem()
+            self._enqueue_with_xid(request, future)
         if len(self._pending) == len(self._write_buffer):
             # The server has replied to every request sent so far. Measure the read timeout from
             # now, so that the time the connection was idle does not count toward it.

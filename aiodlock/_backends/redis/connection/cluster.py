@@ -110,7 +110,8 @@ class SlotMap:
             for host, port, *_ in members:
                 # A node that does not know its own address sends an empty host.
                 node_host = decode_text(host) if host else sender.host
-                names.append(self.add_node(node_host, port))
+                name = self.add_node(node_host, port)
+                names.append(name)
             primary, *_ = names
             self.owners[first : last + 1] = [primary] * (last + 1 - first)
 
@@ -121,7 +122,8 @@ class SlotMap:
 
     async def _query(self, node: Endpoint) -> Any:
         try:
-            async with aclosing(await self._connector.open(node)) as connection:
+            connection = await self._connector.open(node)
+            async with aclosing(connection):
                 reply = await connection.execute("CLUSTER", "SLOTS")
             if not reply:  # The node is new, or was removed from the cluster.
                 raise TransientError("the node reports no hash slots")

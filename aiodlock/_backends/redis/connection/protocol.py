@@ -532,22 +532,21 @@ def translate_error(error: BaseException, name: str, key: str = "") -> LockError
             f"user these ACL rules: {rules}.",
             name=name,
         )
-    if isinstance(error, ResponseError) and _SENTINEL_ERROR_PATTERN.search(message):
+    is_response = isinstance(error, ResponseError)
+    if is_response and _SENTINEL_ERROR_PATTERN.search(message):
         return PermissionDeniedError(
             f"Redis rejected a command: {message}. If this server is a Sentinel, use a URL such as "
             "redis+sentinel://a:26379,b:26379/mymaster/0. Otherwise, check whether the command "
             "has been disabled or renamed on the server.",
             name=name,
         )
-    if isinstance(error, AuthenticationError) or (
-        isinstance(error, ResponseError) and _LOGIN_ERROR_PATTERN.search(message)
-    ):
+    is_login_error = is_response and _LOGIN_ERROR_PATTERN.search(message)
+    if isinstance(error, AuthenticationError) or is_login_error:
         return PermissionDeniedError(
             f"Redis rejected the login: {_describe_login_error(message)}", name=name
         )
-    if isinstance(error, AUTH_ERRORS) or (
-        isinstance(error, ResponseError) and _DENIED_PATTERN.search(message)
-    ):
+    is_denied = is_response and _DENIED_PATTERN.search(message)
+    if isinstance(error, AUTH_ERRORS) or is_denied:
         problem = "rejected a command" if "unknown command" in message else "denied access"
         return PermissionDeniedError(
             f"Redis {problem}: {message} (check ACLs, disabled commands and any proxy)", name=name
@@ -597,7 +596,8 @@ def remove_echoed_arguments(message: str) -> str:
 
     Those arguments can be a password, an owner token or the source of a script.
     """
-    return message.partition(", with args beginning with")[0]
+    summary, _, _ = message.partition(", with args beginning with")
+    return summary
 
 
 def describe_error(error: BaseException) -> str:

@@ -263,7 +263,7 @@ class SentinelMonitor:
         return max([len(self._manager.sentinels), *counts])
 
     def _has_majority_reported(self, *, since: float) -> bool:
-        count = sum(report.requested_at >= since for report in self._reports.values())
+        count = sum(1 for report in self._reports.values() if report.requested_at >= since)
         return count > len(self._manager.sentinels) // 2
 
     def _try_start_query(self, sentinel: Redis) -> bool:

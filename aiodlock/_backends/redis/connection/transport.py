@@ -73,10 +73,12 @@ class StreamTransport:
         self._write_queue.put_nowait(data)
 
     async def _read_and_dispatch_reply(self) -> None:
-        self._on_replies([await self._connection.read()])
+        reply = await self._connection.read()
+        self._on_replies([reply])
 
     async def _send_next_queued_write(self) -> None:
-        await self._connection.send(await self._write_queue.get())
+        data = await self._write_queue.get()
+        await self._connection.send(data)
 
     async def _repeat_until_closed(self, step: Callable[[], Awaitable[None]]) -> None:
         try:

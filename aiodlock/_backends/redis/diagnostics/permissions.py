@@ -84,7 +84,8 @@ async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
     first_direct = command_names.index("EVAL")
     replies = await probe.execute_script_commands(key, *commands[:first_direct])
     replies += await probe.execute_many(*commands[first_direct:])
-    facts.denied = list(dict.fromkeys(_find_denied_rules(commands, replies, probe.config.prefix)))
+    denied_rules = _find_denied_rules(commands, replies, probe.config.prefix)
+    facts.denied = list(dict.fromkeys(denied_rules))
     rules = set(facts.denied)
     key_rule = f"~{probe.config.prefix}*"
     can_write = rules.isdisjoint({"+set", "+del", key_rule})
@@ -92,9 +93,10 @@ async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
         await _probe_write(probe, key)
     if is_local and not facts.write_error:
         # A command can also fail for other reasons, such as a proxy that does not support it.
-        for command, reply in zip(commands, replies, strict=True):
+        for name, reply in zip(command_names, replies, strict=True):
             if isinstance(reply, Exception) and not _is_denied(reply):
-                facts.failed.setdefault(format_server_error(reply), []).append(command[0])
+                reason = format_server_error(reply)
+                facts.failed.setdefault(reason, []).append(name)
     script_rules = {"+evalsha", "+eval", "+time", "+get", "+exists", "+zcard", key_rule}
     can_run_script = rules.isdisjoint(script_rules)
     if is_local and can_run_script:

@@ -173,7 +173,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             else:
                 first_round.record_failure(index, node.skip_reason)
         outcome = await first_round.wait()
-        sent_count = sum(node_state.acquisition.was_sent for node_state in contender.node_states)
+        sent_count = sum(1 for state in contender.node_states if state.acquisition.was_sent)
         # If the request was sent to fewer than a majority of the nodes, the lock cannot have been
         # acquired. Report the request as not sent. A caller with wait_timeout=0 then fails
         # immediately, instead of retrying to find out whether it got the lock.
@@ -507,9 +507,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             return clock.compute_deadline(sent_at, ttl_ms)
         if outcome == "no":
             replies = round_.get_replies(is_yes=False).values()
-            return NotOwned(
-                _find_most_common(value for value in replies if not isinstance(value, int))
-            )
+            current_values = (value for value in replies if not isinstance(value, int))
+            return NotOwned(_find_most_common(current_values))
         raise self._make_round_error(round_, _describe_confirm_reply)
 
     def _on_confirm_reply(
@@ -525,7 +524,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         if not isinstance(reply, list):
             round_.record_failure(index, reply)
         elif reply[0] == 1:
-            round_.vote(index, reply[1], is_yes=True)
+            remaining_ms = reply[1]
+            round_.vote(index, remaining_ms, is_yes=True)
         else:
             contender.node_states[index].mark_lease_missing()
             current_value = None if contender.is_shared else decode_optional_text(reply[1])

@@ -58,14 +58,13 @@ class VoteTally:
         """Whether the remaining votes can no longer change the outcome."""
         if self.yes >= self.majority or self.no >= self.blocking_count or self.pending == 0:
             return True
-        if (
-            self.yes + self.pending >= self.majority
-            or self.no + self.pending >= self.blocking_count
-        ):
+        can_be_yes = self.yes + self.pending >= self.majority
+        can_be_no = self.no + self.pending >= self.blocking_count
+        if can_be_yes or can_be_no:
             return False
-        return (
-            self.failed >= self.blocking_count or self.failed + self.pending < self.blocking_count
-        )
+        is_unreachable = self.failed >= self.blocking_count
+        can_be_unreachable = self.failed + self.pending >= self.blocking_count
+        return is_unreachable or not can_be_unreachable
 
 
 class VotingRound(Generic[_T]):
