@@ -116,9 +116,8 @@ class ClientLifecycle:
         """Implement `LockClient.aclose`."""
         round_trips = self.runtime.count_closing_round_trips() if self.runtime else 3
         close_task = self._start_closing()
-        cancelled = await wait_shielded(
-            close_task, timeout=_CLOSE_TIMEOUT_S + round_trips * self._request_timeout
-        )
+        timeout_s = _CLOSE_TIMEOUT_S + round_trips * self._request_timeout
+        cancelled = await wait_shielded(close_task, timeout=timeout_s)
         if cancelled is not None:
             raise cancelled
         if close_task.done() and not close_task.cancelled():
@@ -204,7 +203,9 @@ class ClientLifecycle:
     def _clear_stale_close_task(self) -> None:
         """Clear `_close_task` if the task has finished, or if its event loop has been closed."""
         close_task = self._close_task
-        if close_task is not None and (close_task.done() or close_task.get_loop().is_closed()):
+        if close_task is None:
+            return
+        if close_task.done() or close_task.get_loop().is_closed():
             self._close_task = None
             if not close_task.done():
                 self._factory.recreate_resources()
@@ -246,7 +247,8 @@ class ClientLifecycle:
         self._pid = os.getpid()
         if self.runtime is not None:
             self.runtime.abandon_without_loop()
-        _inherited_resources.append((self.runtime, self._factory.detach_inherited_resources()))
+        resources = self._factory.detach_inherited_resources()
+        _inherited_resources.append((self.runtime, resources))
         self.runtime = None
         self._close_task = None
 

@@ -93,7 +93,8 @@ class OtelObserver(Observer):
         self._name_attribute = name_attribute
         version = importlib.metadata.version("aiodlock")
         self._tracer = trace.get_tracer(_INSTRUMENTATION_SCOPE, version, tracer_provider)
-        self._create_instruments(metrics.get_meter(_INSTRUMENTATION_SCOPE, version, meter_provider))
+        meter = metrics.get_meter(_INSTRUMENTATION_SCOPE, version, meter_provider)
+        self._create_instruments(meter)
         # The spans that have not ended yet, keyed by acquisition ID. There is one for each waiter
         # or holder. If an event loop is abandoned without being closed, its spans stay here.
         self._wait_spans: dict[int, Span] = {}
@@ -132,11 +133,11 @@ class OtelObserver(Observer):
 
     def acquired(self, event: LockEvent) -> None:
         wait_span = self._wait_spans.pop(event.acquisition, trace.INVALID_SPAN)
-        has_wait_span = wait_span is not trace.INVALID_SPAN
+        links = []
+        if wait_span is not trace.INVALID_SPAN:
+            links = [trace.Link(wait_span.get_span_context())]
         self._hold_spans[event.acquisition] = self._tracer.start_span(
-            "aiodlock.lock.hold",
-            attributes=_build_span_attributes(event),
-            links=[trace.Link(wait_span.get_span_context())] if has_wait_span else [],
+            "aiodlock.lock.hold", attributes=_build_span_attributes(event), links=links
         )
         _end_span(wait_span, "acquired")
         self._record_wait_metrics(event, "acquired")
@@ -180,7 +181,8 @@ class OtelObserver(Observer):
         self._end_hold(event, "released")
 
     def _end_hold(self, event: LockEvent, outcome: str) -> None:
-        _end_span(self._hold_spans.pop(event.acquisition, trace.INVALID_SPAN), outcome)
+        hold_span = self._hold_spans.pop(event.acquisition, trace.INVALID_SPAN)
+        _end_span(hold_span, outcome)
         attributes = self._build_metric_attributes(event, _OUTCOME_ATTRIBUTE, outcome)
         self._hold_duration.record(event.held_for, attributes)
 

@@ -52,7 +52,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         configure_logging(args)
     try:
         result = args.run(args)
-        exit_code: int = asyncio.run(result) if asyncio.iscoroutine(result) else result
+        if asyncio.iscoroutine(result):
+            exit_code: int = asyncio.run(result)
+        else:
+            exit_code = result
         sys.stdout.flush()  # Flush inside the `try` block, so that write errors are caught.
         return exit_code
     except CommandError as command_error:
@@ -112,10 +115,12 @@ def _replace_closed_std_streams() -> None:
     """Replace any standard stream that was closed at startup (`>&-`) with /dev/null."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
-            setattr(sys, name, Path(os.devnull).open(mode))  # noqa: SIM115 - stays open until exit
+            stream = Path(os.devnull).open(mode)  # noqa: SIM115 - stays open until exit
+            setattr(sys, name, stream)
 
 
 def _discard_stdout() -> None:
     # A write to stdout may have failed, and Python flushes stdout again at exit. Redirect stdout to
     # /dev/null, so that this flush does not fail and print a second error.
-    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    null_fd = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(null_fd, sys.stdout.fileno())

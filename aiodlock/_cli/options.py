@@ -54,7 +54,8 @@ class HelpFormatter(argparse.RawDescriptionHelpFormatter):
     def _format_action_invocation(self, action: argparse.Action) -> str:
         if not action.option_strings or action.nargs == 0:
             return super()._format_action_invocation(action)
-        value = self._format_args(action, (action.dest or "").upper())
+        default_metavar = (action.dest or "").upper()
+        value = self._format_args(action, default_metavar)
         return f"{', '.join(action.option_strings)} {value}"
 
 
@@ -156,7 +157,8 @@ def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379
     try:
         urls = [normalize_url(url) for url in urls]
         for index, url in enumerate(urls):
-            _validate_url(url, may_be_password=index > 0 and not args.url)
+            may_be_password = index > 0 and not args.url
+            _validate_url(url, may_be_password=may_be_password)
     except (RuntimeError, ValueError) as error:
         source = "--url" if args.url else _URL_ENV_VAR
         raise UsageError(f"{source}: {error}") from None
@@ -243,7 +245,8 @@ def _validate_url(url: str, *, may_be_password: bool) -> None:
         # AIODLOCK_URL is split into URLs at commas and whitespace. If a password contains either,
         # the rest of the password is parsed as another URL. The original error quotes that URL's
         # scheme, which could reveal part of the password, so raise a different error.
-        if may_be_password and f"scheme {url.partition('://')[0]!r}" in str(error):
+        scheme, _, _ = url.partition("://")
+        if may_be_password and f"scheme {scheme!r}" in str(error):
             raise ValueError(
                 "One of the URLs has an unsupported scheme. This environment variable is split "
                 "into URLs at commas and whitespace. If a password contains these characters, "
@@ -254,4 +257,5 @@ def _validate_url(url: str, *, may_be_password: bool) -> None:
 
 
 def _split_urls(text: str) -> list[str]:
-    return [url for url in _URL_SEPARATOR.split(text.strip(" \t\n,")) if url]
+    trimmed = text.strip(" \t\n,")
+    return [url for url in _URL_SEPARATOR.split(trimmed) if url]

@@ -63,7 +63,8 @@ def format_table(
 
     cells = [_to_cells(row) for row in rows]
     texts = [[cell.text for cell in row] for row in cells]
-    widths = [max(map(cell_len, column)) for column in zip(header, *texts, strict=True)]
+    texts_by_column = zip(header, *texts, strict=True)
+    widths = [max(map(cell_len, column)) for column in texts_by_column]
     rule = ["-" * width for width in widths]
     if len(rows) > _MAX_RICH_ROWS and columns is None and not use_color:
         return [_pad_row(line, widths) for line in (header, rule, *texts)]
@@ -84,9 +85,12 @@ def format_table(
             grid.add_column(min_width=width, no_wrap=True)
     # Never render the table narrower than this minimum width, because Rich would then hide some
     # columns and truncate numbers.
-    minimum = sum(column.min_width or 0 for column in grid.columns) + _GAP * (len(widths) - 1)
-    grid.add_row(*(to_text(TableCell(title)) for title in header))
-    grid.add_row(*(Text(dashes, overflow="crop", no_wrap=True) for dashes in rule))
+    min_content_width = sum(column.min_width or 0 for column in grid.columns)
+    minimum = min_content_width + _GAP * (len(widths) - 1)
+    header_row = [to_text(TableCell(title)) for title in header]
+    grid.add_row(*header_row)
+    rule_row = [Text(dashes, overflow="crop", no_wrap=True) for dashes in rule]
+    grid.add_row(*rule_row)
     for row in cells:
         grid.add_row(*map(to_text, row))
     if columns:
@@ -94,13 +98,14 @@ def format_table(
     else:
         console_width = sum(widths) + _GAP * len(widths)
     output = io.StringIO()
-    Console(
+    console = Console(
         file=output,
         width=console_width,
         color_system="standard" if use_color else None,
         force_terminal=False,
         legacy_windows=False,
-    ).print(grid, crop=False)
+    )
+    console.print(grid, crop=False)
     return [line.rstrip() for line in output.getvalue().splitlines()]
 
 
@@ -115,7 +120,8 @@ def _pad_row(texts: Sequence[str], widths: Sequence[int]) -> str:
         text.rjust(width) if text.isdecimal() else set_cell_size(text, width)
         for text, width in zip(texts, widths, strict=True)
     )
-    return (" " * _GAP).join(padded).rstrip()
+    gap = " " * _GAP
+    return gap.join(padded).rstrip()
 
 
 def supports_color(stream: TextIO) -> bool:
@@ -150,7 +156,8 @@ def format_duration(seconds: float) -> str:
     """Format a duration, such as `0.4 s`, `4 min 12 s`, `3 h 5 min` or `2 d 7 h`."""
     if round(seconds, 1) < 60:
         return f"{seconds:.1f} s"
-    minutes, whole_seconds = divmod(int(max(60, seconds)), 60)
+    total_s = int(max(60, seconds))
+    minutes, whole_seconds = divmod(total_s, 60)
     if minutes < 60:
         return f"{minutes} min {whole_seconds} s"
     hours, minutes = divmod(minutes, 60)

@@ -133,7 +133,8 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
     values = {option: to_seconds(value) for option, value in given.items()}
     # Validate the options now rather than during a request, on a client that never connects.
     validate_lock_options(LockClient.from_url("redis://"), values)
-    return _make_lease_dependency(name, scope, locks, tuple(sorted(values.items())))
+    hashable_options = tuple(sorted(values.items()))
+    return _make_lease_dependency(name, scope, locks, hashable_options)
 
 
 @lru_cache(maxsize=1024)

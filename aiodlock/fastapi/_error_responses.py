@@ -49,9 +49,8 @@ def lock_responses(*, timeout_status: int = 423) -> dict[int | str, dict[str, An
             # there is no need to list it in the OpenAPI schema.
             continue
         schema = {"type": "object", "properties": {"detail": {"type": "string"}}}
-        response = responses.setdefault(
-            handler.status, {"description": "", "content": {"application/json": {"schema": schema}}}
-        )
+        content = {"application/json": {"schema": schema}}
+        response = responses.setdefault(handler.status, {"description": "", "content": content})
         response["description"] = f"{response['description']} {handler.detail}".lstrip()
         if handler.headers:
             header = {"description": "Seconds to wait.", "schema": {"type": "integer"}}
@@ -105,7 +104,8 @@ class _TimeoutHandler(_LockErrorHandler):
         # An error that the application created from a message alone has no name.
         if isinstance(error, LockTimeoutError) and error.name and error.holder is None:
             detail = "The lock could not be requested in time. Try again later."
-            return await _LockErrorHandler(503, detail, self.headers)(connection, error)
+            handler = _LockErrorHandler(503, detail, self.headers)
+            return await handler(connection, error)
         return await super().__call__(connection, error)
 
 

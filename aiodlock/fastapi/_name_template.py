@@ -21,7 +21,11 @@ class PathNameTemplate:
     def __init__(self, text: str) -> None:
         fields = [name for _, name, _, _ in string.Formatter().parse(text) if name is not None]
         self._text = validate_name(text)
-        self._fields = sorted({name.partition(".")[0] for name in fields})
+        root_names = set()
+        for field in fields:
+            root_name, _, _ = field.partition(".")
+            root_names.add(root_name)
+        self._fields = sorted(root_names)
         names = filter(str.isidentifier, self._fields)
         parameters = [inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY) for name in names]
         self._template = NameTemplate(text, inspect.Signature(parameters))
@@ -32,15 +36,15 @@ class PathNameTemplate:
         path_params = _connection.path_params
         for name in self._fields:
             if name not in path_params:
+                available = ", ".join(path_params) or "none"
                 raise ValueError(
                     f"The lock name template {self._text!r} uses {{{name}}}, which is not a path "
                     "parameter of this route "
-                    f"(path parameters: {', '.join(path_params) or 'none'}). To use the query "
+                    f"(path parameters: {available}). To use the query "
                     "string or the body, pass a dependency that returns the name."
                 )
-        return self._template.render(
-            (), {name: _convert_route_param(_connection, name) for name in self._fields}
-        )
+        values = {name: _convert_route_param(_connection, name) for name in self._fields}
+        return self._template.render((), values)
 
 
 def make_validation_error(connection: HTTPConnection, problems: list[Any]) -> Exception:
@@ -75,5 +79,7 @@ def _convert_route_param(connection: HTTPConnection, name: str) -> object:
 def _find_path_fields(dependant: Any) -> Iterator[Any]:
     """Yield the path parameters of a function, of its parameters, and of `dependencies=[...]`."""
     yield from dependant.path_params
-    for dependency in sorted(dependant.dependencies, key=lambda x: x.name is None):
+    named = [dependency for dependency in dependant.dependencies if dependency.name is not None]
+    unnamed = [dependency for dependency in dependant.dependencies if dependency.name is None]
+    for dependency in named + unnamed:
         yield from _find_path_fields(dependency)

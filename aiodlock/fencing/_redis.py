@@ -131,9 +131,9 @@ class RedisFence:
             redis.RedisError: The server did not respond, or rejected a command.
         """
         grant = to_grant(lease)
-        reply = await self._run_script(
-            _WRITE_SCRIPT, self.key(grant.name), *_build_write_args(grant, commands)
-        )
+        key = self.key(grant.name)
+        arguments = _build_write_args(grant, commands)
+        reply = await self._run_script(_WRITE_SCRIPT, key, *arguments)
         return self.replies(lease, reply)
 
     def queue(
@@ -212,7 +212,8 @@ class RedisFence:
         ttl_ms = 0  # 0 is no expiry.
         if ttl is not None:
             ttl_ms = round(validate_ttl("ttl", ttl) * 1000)
-        return bool(await self._run_script(_CLAIM_ONCE_SCRIPT, key, _generate_request_id(), ttl_ms))
+        reply = await self._run_script(_CLAIM_ONCE_SCRIPT, key, _generate_request_id(), ttl_ms)
+        return bool(reply)
 
     async def _run_script(self, script: str, key: str, *arguments: CommandArg) -> Any:
         # The scripts are short, so send their text with EVAL. EVALSHA would need a fallback for a
@@ -251,5 +252,6 @@ def _build_write_args(grant: Grant, commands: Sequence[Sequence[CommandArg]]) ->
                 f"Each command must have between 1 and {_MAX_COMMAND_ARGS} elements (the Redis "
                 f"command name and its arguments); got {len(command)}"
             )
-        arguments += (len(command), *command)
+        arguments.append(len(command))
+        arguments.extend(command)
     return arguments

@@ -104,7 +104,7 @@ class SqlFence:
             Exception: Errors from the database driver propagate.
         """
         adapter = await create_sql_adapter(connection)
-        statements = filter(str.strip, self.ddl.split(";"))
+        statements = [statement for statement in self.ddl.split(";") if statement.strip()]
         for table, statement in zip(self._tables.values(), statements, strict=True):
             # On PostgreSQL, look for the table in the whole search path first. IF NOT EXISTS checks
             # only the first schema, so it could create an empty table there that hides the existing
@@ -194,15 +194,18 @@ class SqlFence:
                 serialization errors.
         """
         adapter = await self._create_transaction_adapter(connection, validate_name(name))
-        return await self._execute(adapter, _CLAIM_ONCE_SQL, name) is not None
+        inserted_row = await self._execute(adapter, _CLAIM_ONCE_SQL, name)
+        return inserted_row is not None
 
     async def _execute_or_raise_stale(
         self, connection: object, statement: str, grant: Grant
     ) -> None:
         adapter = await self._create_transaction_adapter(connection, grant.name)
-        if await self._execute(adapter, statement, grant.name, grant.fencing_token) is None:
-            stored = await self._execute(adapter, _SELECT_TOKEN_SQL, grant.name)
-            raise make_stale_fence_error(grant, stored[0] if stored else None)
+        written_row = await self._execute(adapter, statement, grant.name, grant.fencing_token)
+        if written_row is None:
+            stored_row = await self._execute(adapter, _SELECT_TOKEN_SQL, grant.name)
+            stored_token = stored_row[0] if stored_row else None
+            raise make_stale_fence_error(grant, stored_token)
 
     async def _create_transaction_adapter(self, connection: object, name: str) -> SqlAdapter:
         if "\0" in name:  # PostgreSQL's TEXT type cannot store NUL.
@@ -216,9 +219,8 @@ class SqlFence:
         return adapter
 
     async def _execute(self, adapter: SqlAdapter, statement: str, *parameters: Any) -> Row:
-        row = await adapter.fetch_one(
-            statement.format(*adapter.placeholders, **self._tables), parameters
-        )
+        query = statement.format(*adapter.placeholders, **self._tables)
+        row = await adapter.fetch_one(query, parameters)
         if not adapter.in_transaction():
             # Check for autocommit mode again, because some drivers reveal it only after a statement
             # has run.
@@ -233,7 +235,8 @@ _NO_TRANSACTION_MESSAGE: Final = (
 
 
 async def _warn_if_other_roles_have_access(adapter: SqlAdapter, table: str) -> None:
-    row = await adapter.fetch_one(build_other_roles_sql(adapter.placeholders[0]), (table,))
+    query = build_other_roles_sql(adapter.placeholders[0])
+    row = await adapter.fetch_one(query, (table,))
     other_roles = row[0] if row else None
     if other_roles:
         _log.warning(

@@ -75,7 +75,7 @@ class BlockingContextManager(Generic[_T]):
 
     def __enter__(self) -> _T:
         check_wait_allowed(self._name, self._wait_timeout)
-        return acquire(self._enter, lambda _: self._exit(None)).value
+        return acquire(self._enter, undo=lambda _: self._exit(None)).value
 
     def __exit__(
         self,

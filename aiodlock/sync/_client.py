@@ -96,7 +96,8 @@ class LockClient:
     """
 
     def __init__(self, redis: Redis | RedisCluster, **options: Unpack[ClientOptions]) -> None:
-        self._attach(aiodlock.LockClient(redis, **_forward(options)))
+        async_client = aiodlock.LockClient(redis, **_forward(options))
+        self._attach(async_client)
 
     @classmethod
     def from_url(cls, url: UrlLike, **options: Unpack[UrlOptions]) -> Self:
@@ -112,7 +113,8 @@ class LockClient:
             TypeError, ValueError: An argument is invalid. The message never quotes the URL.
             RuntimeError: The backend needs an optional dependency that is not installed.
         """
-        return cls._from_async_client(aiodlock.LockClient.from_url(url, **_forward(options)))
+        async_client = aiodlock.LockClient.from_url(url, **_forward(options))
+        return cls._from_async_client(async_client)
 
     @classmethod
     def redlock(
@@ -151,7 +153,8 @@ class LockClient:
             UnsupportedFeatureError: `min_hold` is given and the backend is ZooKeeper.
         """
         name = warn_if_template(name)
-        return Lock(self._async_client.lock(name, **_forward_to_lock(options)), self._lease_factory)
+        async_lock = self._async_client.lock(name, **_forward_to_lock(options))
+        return Lock(async_lock, self._lease_factory)
 
     def read_lock(self, name: str, **options: Unpack[BaseLockOptions]) -> Lock:
         """Create a read lock, which is shared with other readers and excludes writers.
@@ -165,9 +168,8 @@ class LockClient:
             UnsupportedFeatureError: The backend is etcd or ZooKeeper.
         """
         name = warn_if_template(name)
-        return Lock(
-            self._async_client.read_lock(name, **_forward_to_lock(options)), self._lease_factory
-        )
+        async_lock = self._async_client.read_lock(name, **_forward_to_lock(options))
+        return Lock(async_lock, self._lease_factory)
 
     def write_lock(self, name: str, **options: Unpack[BaseLockOptions]) -> Lock:
         """Create a write lock, which excludes readers and other writers.
@@ -181,9 +183,8 @@ class LockClient:
             UnsupportedFeatureError: The backend is etcd or ZooKeeper.
         """
         name = warn_if_template(name)
-        return Lock(
-            self._async_client.write_lock(name, **_forward_to_lock(options)), self._lease_factory
-        )
+        async_lock = self._async_client.write_lock(name, **_forward_to_lock(options))
+        return Lock(async_lock, self._lease_factory)
 
     def semaphore(
         self, name: str, *, permits: int, **options: Unpack[BaseLockOptions]
@@ -360,7 +361,8 @@ def _close_discarded_client(async_client: aiodlock.LockClient) -> None:
 
     Otherwise, the background loop would keep the connections open forever.
     """
-    if (runtime := get_runtime(async_client)) is not None:
+    runtime = get_runtime(async_client)
+    if runtime is not None:
         # Leases may have been garbage-collected along with the blocking client. Such leases must
         # expire instead of being released, but `aclose()` releases every lease that the async
         # client still tracks. Delay the call until the leases' finalizers have unregistered them.
@@ -377,7 +379,8 @@ def _release_leases_at_exit() -> None:
 
     The clients stay open, because daemon threads and other exit handlers may still use them.
     """
-    runtimes = [runtime for runtime in map(get_runtime, _async_clients.copy()) if runtime]
+    candidates = [get_runtime(client) for client in _async_clients.copy()]
+    runtimes = [runtime for runtime in candidates if runtime]
     current_thread = background_loop.get_current_thread()
 
     async def release() -> None:

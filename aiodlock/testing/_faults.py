@@ -51,7 +51,8 @@ async def lose_lease(
     """
     runtime = _get_or_create_runtime(locks)
     name = validate_name(name)
-    deadline = clock.now() + validate_seconds("wait_timeout", wait_timeout, minimum=0)
+    wait_timeout = validate_seconds("wait_timeout", wait_timeout, minimum=0)
+    deadline = clock.now() + wait_timeout
     while True:
         held = _list_held_lease_controllers(runtime)
         controllers = [controller for controller in held if controller.name == name]
@@ -224,7 +225,8 @@ async def _revoke_leases(
         # If the calling task holds one of the lost leases, it may be cancelled during this wait.
         # Shield the wait so that the releases finish first. Each release has its own timeout, so
         # the wait does not need one.
-        if cancelled := await wait_shielded(release_task, timeout=math.inf):
+        cancelled = await wait_shielded(release_task, timeout=math.inf)
+        if cancelled:
             raise cancelled
 
 
@@ -271,12 +273,13 @@ def _simulate_outage(runtime: ClientRuntime, message: str) -> Iterator[None]:
 
 def _list_request_methods(backend: Backend) -> set[str]:
     """Return the names of the `backend` methods that send requests to the server."""
-    return {
-        name
-        for base in type(backend).__mro__
-        for name in getattr(base, "__abstractmethods__", ())
-        if inspect.iscoroutinefunction(getattr(base, name)) and name != "aclose"
-    }
+    names = set()
+    for base in type(backend).__mro__:
+        for name in getattr(base, "__abstractmethods__", ()):
+            method = getattr(base, name)
+            if inspect.iscoroutinefunction(method) and name != "aclose":
+                names.add(name)
+    return names
 
 
 class _BorrowedFactory(BackendFactory):

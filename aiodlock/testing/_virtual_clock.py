@@ -74,7 +74,8 @@ class _VirtualClock:
             # Reject event loops that do not advance the virtual clock. On such a loop, leases would
             # never expire.
             loop = get_running_loop_or_none()
-            if loop and not (isinstance(loop, asyncio.SelectorEventLoop) and self._in_test_thread):
+            advances_clock = isinstance(loop, asyncio.SelectorEventLoop) and self._in_test_thread
+            if loop and not advances_clock:
                 raise RuntimeError(
                     "The virtual clock requires an asyncio.SelectorEventLoop in the test's thread, "
                     f"but the running loop is a {type(loop).__module__}.{type(loop).__name__} "
@@ -104,7 +105,10 @@ class _VirtualClock:
             else:
                 step_s = timeout
                 events = real_select(selector, 0)
-            self._elapsed_s += _ITERATION_S if events else max(step_s, _ITERATION_S)
+            if events:
+                self._elapsed_s += _ITERATION_S
+            else:
+                self._elapsed_s += max(step_s, _ITERATION_S)
             return events
 
         return select

@@ -97,9 +97,8 @@ def _report_no_lease_to_break(report: LockReport, args: argparse.Namespace) -> i
         print_notice(args, f"nothing to break: {name} is {summarize_report(report)}")
         return _EXIT_NOT_HELD
     reason = f"no current lease has fencing token {args.fencing_token}"
-    current_tokens = ", ".join(
-        str(lease.fencing_token or "none") for lease in report.snapshot.holders[:_MAX_ENTRIES_SHOWN]
-    )
+    shown_leases = report.snapshot.holders[:_MAX_ENTRIES_SHOWN]
+    current_tokens = ", ".join(str(lease.fencing_token or "none") for lease in shown_leases)
     print_notice(
         args,
         f"nothing to break: {reason}. Lock {name} is {summarize_report(report)}"
@@ -128,7 +127,8 @@ def _confirm(report: LockReport, args: argparse.Namespace, question: str) -> boo
             "lock without confirmation"
         )
     if not args.quiet or not args.yes:
-        print("\n".join(format_report(report, max_waiters=_MAX_ENTRIES_SHOWN)), file=sys.stderr)
+        lines = format_report(report, max_waiters=_MAX_ENTRIES_SHOWN)
+        print("\n".join(lines), file=sys.stderr)
     if args.yes:
         return True
     # Prompt on stderr, so that stdout contains only the result.
@@ -150,7 +150,8 @@ async def _break_leases(
     # also uses `failover_grace`, so pass the option on.
     failover_grace = None if grace is None else grace.failover_grace
     async with open_admin_client(args, failover_grace=failover_grace) as admin:
-        inspector = get_inspector(admin.locks.lock(LiteralName(args.name)))
+        lock = admin.locks.lock(LiteralName(args.name))
+        inspector = get_inspector(lock)
         if result is not None:
             await inspector.discard_result(result)
         broken = []

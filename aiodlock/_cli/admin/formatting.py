@@ -51,7 +51,9 @@ class LockReport:
         """
         snapshot = self.snapshot
         is_taken = snapshot.holders or snapshot.foreign_type or snapshot.undecided
-        return not (is_taken or snapshot.guard_pids) and self.longest_wait is None
+        if is_taken or snapshot.guard_pids:
+            return False
+        return self.longest_wait is None
 
     @property
     def is_unused(self) -> bool:
@@ -224,8 +226,9 @@ def format_report(report: LockReport, *, max_waiters: int | None = None) -> list
         fields.append(("key holds", describe_key_type(snapshot.foreign_type)))
     for record in snapshot.holders:
         fields += _build_holder_fields(record)
-    if snapshot.holder_count > len(snapshot.holders):
-        fields.append(("", f"and {snapshot.holder_count - len(snapshot.holders)} more holders"))
+    hidden_count = snapshot.holder_count - len(snapshot.holders)
+    if hidden_count > 0:
+        fields.append(("", f"and {hidden_count} more holders"))
     fields += [("guarded by", _describe_blocking_transaction(pid)) for pid in snapshot.guard_pids]
     if not snapshot.holders and snapshot.last_fencing_token:
         fields.append(("last fencing token", str(snapshot.last_fencing_token)))
@@ -328,7 +331,8 @@ def format_holder_id(record: HolderRecord) -> str:
 
 
 def _parse_waiter_holder_id(token: str) -> str:
-    parsed = tokens.parse_lock_value(tokens.format_lock_value(token, 0))
+    lock_value = tokens.format_lock_value(token, fencing_token=0)
+    parsed = tokens.parse_lock_value(lock_value)
     return parsed.holder if parsed else "(unknown)"
 
 
@@ -411,7 +415,8 @@ def _format_queue(snapshot: LockSnapshot, max_waiters: int | None) -> list[str]:
             label += f", {access}"
         heartbeat = _format_waiter_heartbeat(waiter.ttl_left)
         rows.append((str(position), label, format_duration(waiter.waited), heartbeat))
-    output = ["", *format_table(("position", "waiter", "waited", "heartbeat"), rows)]
+    header = ("position", "waiter", "waited", "heartbeat")
+    output = ["", *format_table(header, rows)]
     hidden_count = snapshot.waiters - len(rows)
     if hidden_count > 0:
         output.append(f"and {hidden_count} more")
@@ -473,7 +478,8 @@ def build_partition_assignments(
             and report.snapshot.holders
         ):
             holder = format_holder_id(report.snapshot.holders[0])
-            items_by_holder.setdefault(holder, []).append(report.name.removeprefix(item_prefix))
+            item = report.name.removeprefix(item_prefix)
+            items_by_holder.setdefault(holder, []).append(item)
     count = sum(len(items) for items in items_by_holder.values())
     quotas = dict.fromkeys(items_by_holder, 0)
     # A client that joined the group more than once appears in `members` more than once, so add up

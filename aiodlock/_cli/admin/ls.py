@@ -183,9 +183,9 @@ def _open_watch_display(args: argparse.Namespace) -> Iterator[Callable[[Listing,
 
     def append(listing: Listing, error_message: str) -> None:
         if args.json:
-            print_json(
-                _listing_to_json(listing, args) | {"error": error_message or None}, indent=None
-            )
+            document = _listing_to_json(listing, args)
+            document["error"] = error_message or None
+            print_json(document, indent=None)
         else:
             print(
                 *_format_heading(listing, error_message, args),
@@ -196,8 +196,10 @@ def _open_watch_display(args: argparse.Namespace) -> Iterator[Callable[[Listing,
             )
 
     def redraw(listing: Listing, error_message: str) -> None:
-        lines = _fit_to_screen(_format_heading(listing, error_message, args), listing, console.size)
-        live.update(Text("\n".join(lines), no_wrap=True, overflow="ellipsis"), refresh=True)
+        heading = _format_heading(listing, error_message, args)
+        lines = _fit_to_screen(heading, listing, console.size)
+        text = Text("\n".join(lines), no_wrap=True, overflow="ellipsis")
+        live.update(text, refresh=True)
 
     # Check `isatty()` too, because Rich treats even a pipe as interactive if FORCE_COLOR is set.
     if args.json or not (sys.stdout.isatty() and console.is_interactive):

@@ -64,7 +64,8 @@ class AdminClient:
         with self._translate_errors(name):
             snapshot = await backend.inspect(name, timeout=self._timeout, include_waiters=True)
         votes = dict(zip(self.addresses, snapshot.votes.values(), strict=False))
-        return LockReport(name, backend.get_storage_key(name), snapshot._replace(votes=votes))
+        key = backend.get_storage_key(name)
+        return LockReport(name, key, snapshot._replace(votes=votes))
 
     async def fetch_grace(self) -> GraceStatus | None:
         """Return the clients' `failover_grace` setting and the time left in the grace period.
@@ -101,7 +102,8 @@ class AdminClient:
         # Double the timeout if there is only one URL, because it may refer to a Redis Cluster. A
         # cluster client may spend one full timeout asking an unresponsive node for the slot map.
         timeout = REQUEST_TIMEOUT_S if len(self.addresses) > 1 else 2 * REQUEST_TIMEOUT_S
-        return timeout + (get_factory(self.locks).connect_timeout or 0)
+        connect_timeout = get_factory(self.locks).connect_timeout or 0
+        return timeout + connect_timeout
 
     @contextmanager
     def _translate_errors(self, name: str) -> Iterator[None]:
@@ -164,8 +166,7 @@ async def list_locks_and_partitions(admin: AdminClient, pattern: str, *, limit: 
         # with "*" and the listing was not truncated, the listing already includes these locks.
         # Otherwise, fetch them separately.
         if listing.is_truncated or not pattern.endswith("*"):
-            group_listing = await admin.fetch_listing(
-                f"{glob.escape(group.name)}:*", MAX_LIST_LIMIT
-            )
+            item_pattern = f"{glob.escape(group.name)}:*"
+            group_listing = await admin.fetch_listing(item_pattern, MAX_LIST_LIMIT)
         assignments += build_partition_assignments(group, group_listing.reports)
     return replace(listing, assignments=tuple(assignments))

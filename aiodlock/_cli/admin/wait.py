@@ -118,9 +118,8 @@ class _LockPoller:
                 check_key_is_lock(report)
                 if report.is_free or now >= self._deadline:
                     return report
-                check_not_held_by_parent_run(
-                    report.name, (format_holder_id(record) for record in report.snapshot.holders)
-                )
+                holder_ids = (format_holder_id(record) for record in report.snapshot.holders)
+                check_not_held_by_parent_run(report.name, holder_ids)
                 self._report_progress(report)
             time_left = max(0.0, self._deadline - now)
             await asyncio.sleep(min(compute_poll_delay(report), time_left))
@@ -130,7 +129,8 @@ class _LockPoller:
         try:
             report = await self._admin.fetch_report(self._args.name)
         except ServerUnreachableError as error:
-            if time.monotonic() >= min(self._deadline, self._last_reply_at + _MAX_OUTAGE_S):
+            give_up_at = min(self._deadline, self._last_reply_at + _MAX_OUTAGE_S)
+            if time.monotonic() >= give_up_at:
                 raise
             is_long_outage = time.monotonic() >= self._last_reply_at + OUTAGE_LOG_DELAY_S
             level = logging.INFO

@@ -68,4 +68,5 @@ def _run(args: argparse.Namespace) -> int:
             raise CommandError(str(error), ExitCode.UNREACHABLE) from None
         if not (is_redis_url(url) or url.startswith("postgres")):
             raise UsageError("the demo supports only Redis, Valkey and PostgreSQL")
-        return 0 if run_demo(url, args.duration) else 1
+        is_as_expected = run_demo(url, args.duration)
+        return 0 if is_as_expected else 1

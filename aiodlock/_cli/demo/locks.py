@@ -34,7 +34,8 @@ def make_lock_factory(
     `name` selects the implementation, and must be in `LOCK_DESCRIPTIONS` or `SQL_LOCK_NAMES`.
     """
     if name == "aiodlock":
-        return partial(LockClient.from_url(url, prefix=prefix).lock, name, ttl=TTL_S)
+        client = LockClient.from_url(url, prefix=prefix)
+        return partial(client.lock, name, ttl=TTL_S)
     ttl_ms = None if name.endswith("no expiry") else round(TTL_S * 1000)
     if name in SQL_LOCK_NAMES:
         from aiodlock._cli.demo.postgres import NaiveSqlLock

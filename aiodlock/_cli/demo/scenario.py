@@ -64,9 +64,9 @@ def run_demo(url: str, duration_s: float) -> bool:
         with _show_progress(len(locks)) as progress:
             for position, lock in enumerate(locks, 1):
                 _print_paragraph(f"{position}/{len(LOCK_DESCRIPTIONS)}  {lock}")
-                histories.append(
-                    _run_scenario(lock, url, prefix, duration_s / len(LOCK_DESCRIPTIONS), progress)
-                )
+                scenario_s = duration_s / len(LOCK_DESCRIPTIONS)
+                history = _run_scenario(lock, url, prefix, scenario_s, progress)
+                histories.append(history)
                 progress.advance(progress.task_ids[0])
     header = ("lock", "acquired", "overlaps", "after the kill", "fencing tokens")
     rows = [build_result_row(lock, history) for lock, history in zip(locks, histories, strict=True)]
@@ -134,8 +134,13 @@ def _run_scenario(
 ) -> list[Interval]:
     """Test one lock for about `seconds`, and return the intervals in which workers held it."""
     pool = _WorkerPool(lock, url, prefix, progress)
+
+    def has_every_worker_held_lock() -> bool:
+        workers = {interval.worker for interval in pool.history}
+        return len(workers) == _WORKER_COUNT
+
     try:
-        pool.run_until(lambda: len({interval.worker for interval in pool.history}) == _WORKER_COUNT)
+        pool.run_until(has_every_worker_held_lock)
         pool.assign(0, DemoJob(_KILL_AFTER_S, is_fatal=True))
         pool.run_until(lambda: any(interval.was_killed for interval in pool.history))
         killed_at = time.monotonic()
@@ -146,12 +151,14 @@ def _run_scenario(
         pool.run_until(_make_timeout_predicate(_OBSERVATION_S))
         planned_rounds = max(1, int(seconds / _OBSERVATION_S) - 1)
         has_timed_out = _make_timeout_predicate(seconds + _PHASE_TIMEOUT_S)
+
+        def needs_extra_round() -> bool:
+            return not _is_result_conclusive(lock, pool.history) and not has_timed_out()
+
         # Each round gives one worker a job that outlasts the TTL. On a busy machine, the planned
         # rounds may be too few to show whether holders overlap and whether the lock recovers after
         # its holder is killed. Run extra rounds until the result is conclusive or time runs out.
-        while planned_rounds > 0 or not (
-            _is_result_conclusive(lock, pool.history) or has_timed_out()
-        ):
+        while planned_rounds > 0 or needs_extra_round():
             pool.assign(1, DemoJob(_LONG_JOB_S))
             pool.run_until(_make_timeout_predicate(_OBSERVATION_S))
             planned_rounds -= 1
@@ -175,8 +182,11 @@ def _is_result_conclusive(lock: str, history: Sequence[Interval]) -> bool:
     if lock.endswith("no expiry"):
         return True  # The killed worker holds this lock forever, so more rounds would add no data.
     row = build_result_row(lock, history)
-    conclusive_styles = (CellStyle.GOOD, CellStyle.BAD) if lock == "aiodlock" else (CellStyle.BAD,)
-    return row.recovery.style is CellStyle.GOOD and row.overlaps.style in conclusive_styles
+    if row.recovery.style is not CellStyle.GOOD:
+        return False
+    if lock == "aiodlock":
+        return row.overlaps.style in (CellStyle.GOOD, CellStyle.BAD)
+    return row.overlaps.style is CellStyle.BAD
 
 
 def _make_timeout_predicate(seconds: float) -> Callable[[], bool]:
@@ -291,9 +301,10 @@ def find_fencing_token_violations(history: Iterable[Interval]) -> list[tuple[Int
 
     A missing fencing token counts as 0.
     """
+    intervals = sorted(history, key=attrgetter("enter_ns"))
     return [
         (earlier, later)
-        for earlier, later in pairwise(sorted(history, key=attrgetter("enter_ns")))
+        for earlier, later in pairwise(intervals)
         if (earlier.fencing_token or 0) >= (later.fencing_token or 0)
     ]
 
@@ -334,12 +345,12 @@ def _build_overlap_cell(history: Sequence[Interval]) -> TableCell:
 
 
 def _build_recovery_cell(history: Sequence[Interval]) -> TableCell:
-    killed_ns = min((interval.leave_ns for interval in history if interval.was_killed), default=inf)
-    next_ns = min(
-        (interval.enter_ns for interval in history if interval.enter_ns > killed_ns), default=inf
-    )
-    if next_ns < inf:
-        return TableCell(f"resumed in {(next_ns - killed_ns) / NS_PER_S:.2f} s", CellStyle.GOOD)
+    kill_times_ns = [interval.leave_ns for interval in history if interval.was_killed]
+    killed_ns = min(kill_times_ns, default=inf)
+    later_starts_ns = [interval.enter_ns for interval in history if interval.enter_ns > killed_ns]
+    if later_starts_ns:
+        recovery_s = (min(later_starts_ns) - killed_ns) / NS_PER_S
+        return TableCell(f"resumed in {recovery_s:.2f} s", CellStyle.GOOD)
     return TableCell(f"{_WORKER_COUNT - 1} stuck", CellStyle.BAD)
 
 

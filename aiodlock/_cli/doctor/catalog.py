@@ -95,7 +95,8 @@ def _load_catalog() -> dict[str, FindingKind]:
     The kinds are loaded from the `diagnostics.toml` files. This function also adds an "OK" kind for
     each check, which is reported when the check passes.
     """
-    folders = (resources.files(__package__), *resources.files("aiodlock._backends").iterdir())
+    folders = [resources.files(__package__)]
+    folders.extend(resources.files("aiodlock._backends").iterdir())
     files = [folder / "diagnostics.toml" for folder in folders]
     text = "".join(file.read_text("utf-8") for file in files if file.is_file())
     kinds = {check: FindingKind(check, check, Severity.OK) for check in CHECKS}

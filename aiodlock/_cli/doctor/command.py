@@ -128,7 +128,8 @@ async def _diagnose(locks: LockClient, config: DiagnosticsConfig) -> Diagnosis:
     observations: list[DiagnosticResult] = []
     try:
         backend = options.get_backend(locks)
-        timeout = _DIAGNOSE_TIMEOUT_S + (get_factory(locks).connect_timeout or 0)
+        connect_timeout = get_factory(locks).connect_timeout or 0
+        timeout = _DIAGNOSE_TIMEOUT_S + connect_timeout
         diagnosis = await backend.diagnose(ttl=config.ttl, timeout=timeout)
         if diagnosis.includes_latency:
             return diagnosis

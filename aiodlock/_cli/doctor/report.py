@@ -34,9 +34,8 @@ def format_text(findings: Sequence[Finding], config: DiagnosticsConfig, *, use_c
     for address in addresses:
         server_findings = [finding for finding in findings if finding.address == address]
         lines += [address or "Quorum", ""]
-        lines += format_table(
-            _HEADER, list(_build_rows(server_findings, width)), use_color=use_color
-        )
+        rows = list(_build_rows(server_findings, width))
+        lines += format_table(_HEADER, rows, use_color=use_color)
         lines.append("")
     kinds = dict.fromkeys(finding.kind for finding in findings)
     for kind in sorted(kinds, key=lambda kind: kind.severity.rank, reverse=True):
@@ -44,7 +43,8 @@ def format_text(findings: Sequence[Finding], config: DiagnosticsConfig, *, use_c
             affected = []
             if has_multiple_servers:
                 affected = [item.address for item in findings if item.kind is kind and item.address]
-            lines += _format_explanation(kind, dict.fromkeys(affected), width)
+            unique_addresses = dict.fromkeys(affected)
+            lines += _format_explanation(kind, unique_addresses, width)
     lines.append(_format_summary(findings, config))
     return "\n".join(lines)
 
@@ -92,7 +92,14 @@ def _build_rows(findings: Sequence[Finding], width: int) -> Iterator[list[TableC
 
 def _escape_unprintable(text: str) -> str:
     """Escape control characters, so that keys and server errors cannot affect the terminal."""
-    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
+    parts = []
+    for char in text:
+        if char.isprintable():
+            parts.append(char)
+        else:
+            quoted = ascii(char)
+            parts.append(quoted[1:-1])
+    return "".join(parts)
 
 
 def _format_explanation(kind: FindingKind, affected: Collection[str], width: int) -> list[str]:
@@ -124,4 +131,6 @@ def _format_summary(findings: Sequence[Finding], config: DiagnosticsConfig) -> s
             suffix = "" if count == 1 else "s"
             parts.append(f"{count} {severity}{suffix}")
     heading = f"Summary (TTL {config.ttl:g} s, prefix {config.prefix!r}): "
-    return heading + (", ".join(parts) or "no problems found")
+    if not parts:
+        return heading + "no problems found"
+    return heading + ", ".join(parts)

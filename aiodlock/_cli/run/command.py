@@ -228,7 +228,8 @@ def _run(args: argparse.Namespace) -> int:
     command = _parse_command(args)
     client = create_client_from_args(args, failover_grace=args.failover_grace)
     try:
-        if args.cron is None and (args.timezone is not None or args.misfire_grace is not None):
+        has_cron_options = args.timezone is not None or args.misfire_grace is not None
+        if args.cron is None and has_cron_options:
             raise ValueError("--timezone and --misfire-grace require --cron")
         is_periodic = args.every is not None or args.cron is not None
         build_target = _build_periodic_job_runner if is_periodic else _build_lock
@@ -278,7 +279,8 @@ def _build_periodic_job_runner(
     Its only remaining argument is the job function.
     """
     incompatible = (args.wait, args.min_hold, args.permits)
-    if any(option is not None for option in incompatible) or args.read_lock or args.write_lock:
+    has_incompatible_value = any(option is not None for option in incompatible)
+    if has_incompatible_value or args.read_lock or args.write_lock:
         schedule_option = "--every" if args.cron is None else "--cron"
         raise ValueError(
             f"{schedule_option} cannot be combined with -n, -w,"

@@ -29,8 +29,10 @@ def main() -> None:
 
 def kill_command(pid: int) -> None:
     """Send SIGKILL to the process `pid`. If it leads a process group, kill the whole group."""
-    kill = os.killpg if os.getpgid(pid) == pid else os.kill
-    kill(pid, signal.SIGKILL)
+    if os.getpgid(pid) == pid:
+        os.killpg(pid, signal.SIGKILL)
+    else:
+        os.kill(pid, signal.SIGKILL)
 
 
 if __name__ == "__main__":

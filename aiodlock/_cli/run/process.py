@@ -85,10 +85,11 @@ class ParentMonitor:
     def __enter__(self) -> Self:
         read_end, self._pipe = os.pipe()
         try:
+            environment = {key: value for key, value in os.environ.items() if key != "AIODLOCK_URL"}
             self.pid = os.posix_spawn(
                 sys.executable,
                 [sys.executable, "-I", "-S", _MONITOR_SCRIPT],
-                {key: value for key, value in os.environ.items() if key != "AIODLOCK_URL"},
+                environment,
                 # The monitor must not inherit stdout. If stdout is a pipe, the reading process does
                 # not see EOF until every process has closed the pipe.
                 file_actions=[
@@ -224,7 +225,10 @@ class ChildProcess:
             self._on_stopped(Signals(os.WSTOPSIG(status)))
         elif pid:
             code = os.waitstatus_to_exitcode(status)
-            self.exit_status.set_result(code if code >= 0 else 128 - code)
+            if code < 0:
+                signum = -code
+                code = 128 + signum
+            self.exit_status.set_result(code)
         elif self._is_monitored and hasattr(os, "waitid"):  # macOS lacks it before Python 3.13.
             # Check whether the monitor has exited. Its PID is also the ID of the command's process
             # group, so do not reap it (WNOWAIT). Reaping would let the system reuse that ID.
@@ -243,15 +247,20 @@ class ChildProcess:
         the foreground and resume it. If it cannot be moved, or if the user pressed Ctrl-Z, suspend
         `aiodlock run` too. If the signal was SIGSTOP, do nothing.
         """
-        if signum in _TTY_ACCESS_SIGNALS and self._terminal.lend():
-            self._send_signal(Signals.SIGCONT)
-        elif signum in _TTY_ACCESS_SIGNALS or signum is Signals.SIGTSTP:
+        if signum in _TTY_ACCESS_SIGNALS:
+            is_lent = self._terminal.lend()
+            if is_lent:
+                self._send_signal(Signals.SIGCONT)
+            else:
+                self._suspend_self(signum)
+        elif signum is Signals.SIGTSTP:
             self._suspend_self(signum)
 
     def _suspend_self(self, signum: Signals) -> None:
         was_lent = self._terminal.reclaim()
         pgid = os.getpgrp() if was_lent else 0
-        if suspend_current_process(pgid):
+        was_suspended = suspend_current_process(pgid)
+        if was_suspended:
             return  # This process was resumed. The SIGCONT handler will resume the command.
         # The kernel did not suspend this process, because its process group is orphaned (no shell
         # controls it). Without a shell, the command would stay suspended forever, so resume it.

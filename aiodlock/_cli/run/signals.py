@@ -46,7 +46,7 @@ class SignalHandler:
         """The signal mask from before this context manager was entered."""
 
     def __enter__(self) -> Self:
-        self.original_mask = {*signal.pthread_sigmask(signal.SIG_BLOCK, ())}
+        self.original_mask = set(signal.pthread_sigmask(signal.SIG_BLOCK, ()))
         self.add_signals(FATAL_SIGNALS)
         return self
 

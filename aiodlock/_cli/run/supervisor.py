@@ -128,8 +128,8 @@ async def _acquire_unless_held_by_parent(lock: Lock) -> Lease:
     if os.environ.get(HOLDERS_ENV_VAR):
         # If the server is unreachable, skip this check and let `acquire()` handle the outage.
         with contextlib.suppress(ServerUnreachableError):
-            holders = (await lock.inspect()).holders
-            check_not_held_by_parent_run(lock.name, (entry.holder for entry in holders))
+            info = await lock.inspect()
+            check_not_held_by_parent_run(lock.name, (entry.holder for entry in info.holders))
     return await lock.acquire()
 
 
@@ -164,12 +164,13 @@ async def _run_command(
     If this coroutine is cancelled, the command receives SIGTERM, followed by SIGKILL within
     `_LOST_GRACE_S` seconds.
     """
+    parent_holders = os.environ.get(HOLDERS_ENV_VAR, "")
     # Pass only the public holder ID to the command. The lease's owner token is a secret.
     environment = os.environ | {
         "AIODLOCK_NAME": lease.name,
         "AIODLOCK_FENCING_TOKEN": str(lease.fencing_token),
         "AIODLOCK_HOLDER": lease.holder,
-        HOLDERS_ENV_VAR: f"{os.environ.get(HOLDERS_ENV_VAR, '')} {lease.holder}".strip(),
+        HOLDERS_ENV_VAR: f"{parent_holders} {lease.holder}".strip(),
     }
     if lease.scheduled_at is not None:
         environment["AIODLOCK_SCHEDULED_AT"] = lease.scheduled_at.isoformat()
@@ -178,9 +179,8 @@ async def _run_command(
             return await _supervise(child, lease)
         except asyncio.CancelledError:
             child.terminate()
-            await asyncio.wait(
-                {child.exit_status}, timeout=min(_LOST_GRACE_S, lease.ttl * _GRACE_RATIO)
-            )
+            grace_s = min(_LOST_GRACE_S, lease.ttl * _GRACE_RATIO)
+            await asyncio.wait({child.exit_status}, timeout=grace_s)
             raise
 
 
