@@ -379,7 +379,8 @@ class _BackgroundLoop(asyncio.SelectorEventLoop):
 
 
 def _start_loop() -> None:
-    if (gevent := _get_gevent()) is not None:
+    gevent = _get_gevent()
+    if gevent is not None:
         _hubs[os.getpid()] = gevent.get_hub()
         _log.addFilter(_forward_record_to_hub)
     started = _Event()

@@ -126,7 +126,8 @@ class SharedStateMachine(LeaseStateMachine):
         # Reading one attribute is atomic, even without the GIL, so the first check needs no mutex.
         # If the deadline seems to have passed, another thread may be in the middle of extending it,
         # so check again under the mutex.
-        if (remaining := self.deadline - clock.now()) > 0:
+        remaining = self.deadline - clock.now()
+        if remaining > 0:
             return remaining
         with _locked():
             return self.deadline - clock.now()

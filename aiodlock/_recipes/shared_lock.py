@@ -68,7 +68,8 @@ class SharedLockPolicy(LockPolicy):
         ]
         if not controllers:
             return
-        owner_tokens = [acquisition.token, *(controller.token for controller in controllers)]
+        held_tokens = [controller.token for controller in controllers]
+        owner_tokens = [acquisition.token, *held_tokens]
         permits = min(map(tokens.parse_permits, owner_tokens))
         if len(controllers) < permits:
             return

@@ -118,7 +118,8 @@ class PostgresDatabase:
         except ExceptionGroup as group:
             errors = group.exceptions
         else:
-            self._hosts = (host, *(other for other in hosts if other != host))
+            other_hosts = [other for other in hosts if other != host]
+            self._hosts = (host, *other_hosts)
             return connection
         raise _combine_errors(errors)
 

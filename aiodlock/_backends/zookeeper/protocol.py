@@ -92,7 +92,8 @@ def pack_fields(*fields: int | str | bytes) -> bytes:
             parts.append(field.to_bytes(4, signed=True))
         else:
             data = field.encode() if isinstance(field, str) else field
-            parts += (len(data).to_bytes(4), data)
+            parts.append(len(data).to_bytes(4))
+            parts.append(data)
     return b"".join(parts)
 
 

@@ -114,7 +114,8 @@ async def _pick_probe_keys(probe: ProbeConnection) -> tuple[LockKeys, bool]:
     keys = [build_keys(probe.config.prefix, name) for name in candidate_names]
     if not probe.facts.is_clustered:
         return keys[0], True
-    replies = await probe.execute_many(*(("EXISTS", key.lock) for key in keys))
+    commands = [("EXISTS", key.lock) for key in keys]
+    replies = await probe.execute_many(*commands)
     for key, reply in zip(keys, replies, strict=True):
         if not isinstance(reply, MovedError):
             return key, True
