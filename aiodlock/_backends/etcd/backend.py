@@ -6,8 +6,8 @@ cannot prevent a holder from extending its lease.
 
 Listing a lock's queue is expensive, because etcd reads every key in the queue. If several of this
 client's tasks wait for the same lock, only the first one lists the queue. While that task is far
-from the front, it lists the queue only occasionally. All other polls, by any of these tasks, just
-keep the waiter's key alive and reuse the most recent result.
+from the front and the watch is running, it lists the queue only occasionally. All other polls, by
+any of these tasks, just keep the waiter's key alive and reuse the most recent result.
 """
 
 from __future__ import annotations

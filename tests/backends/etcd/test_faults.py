@@ -18,6 +18,7 @@ from tests.support.cancellation import cancel_at_every_step
 from tests.support.holders import ensure_subscribed, has_subscription
 from tests.support.internals import TransientError, _clock, _etcd_wakeups
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
+from tests.support.processes.base import run_script
 from tests.support.servers.etcd import EtcdServer
 
 pytestmark = pytest.mark.deep
@@ -361,3 +362,37 @@ async def test_client_works_after_fork_and_after_reopening(etcd: EtcdServer) -> 
             await asyncio.to_thread(child.join, 20)
             assert child.exitcode == 0
             assert await lease.extend() > 20
+
+
+def test_destroyed_waiter_does_not_wake_the_next_one_on_a_closed_loop() -> None:
+    """Without a watch, a waiter that leaves normally wakes the client's next waiter."""
+    script = """
+import asyncio, os
+from aiodlock import Backoff, LockClient
+from aiodlock._backends.etcd.backend import EtcdBackend
+
+EtcdBackend.is_subscribed = False
+locks = LockClient.from_url(os.environ["URL"], request_timeout=30)
+lock = locks.lock("a", retry=Backoff(initial=1))
+attempts = [lock.acquire(wait_timeout=30) for _ in range(2)]
+
+def are_both_asleep():
+    waiters = locks._get_or_create_runtime().backend._waiters.values()
+    return len([each for each in waiters if each._wakeup and not each._wakeup.done()]) == 2
+
+async def start():
+    lease = await locks.lock("a").acquire()
+    tasks = [asyncio.create_task(attempt) for attempt in attempts]
+    while not are_both_asleep():
+        await asyncio.sleep(0.01)
+    return lease, tasks
+
+loop = asyncio.new_event_loop()
+references = loop.run_until_complete(start())
+loop.close()
+for attempt in attempts:
+    attempt.close()  # The garbage collector does the same.
+"""
+    with EtcdServer() as server:  # The script leaves its keys behind.
+        status, _, stderr = run_script(script, URL=server.url)
+    assert status == 0, stderr
