@@ -14,6 +14,8 @@ from aiodlock.testing import LockServer
 from tests.support.internals import _find_free_port
 
 JAR = Path("/usr/share/java/zookeeper.jar")
+DEFAULT_CLASSPATH = f"{JAR}:{JAR.with_stem('slf4j-simple')}"
+"""Debian's ZooKeeper logs nothing unless the classpath includes a logger."""
 MIN_SESSION_TIMEOUT_S = 3.0
 TICK_S = 0.5
 START_TIMEOUT_S = 60.0
@@ -70,8 +72,10 @@ class ZooKeeperServer(LockServer):
                 "-XX:TieredStopAtLevel=1",
                 "-XX:+UseSerialGC",
                 "-XX:-UsePerfData",
+                "-Dorg.slf4j.simpleLogger.defaultLogLevel=error",
             ),
-            *("-cp", jars or str(JAR), "org.apache.zookeeper.server.quorum.QuorumPeerMain"),
+            *("-cp", jars or DEFAULT_CLASSPATH),
+            "org.apache.zookeeper.server.quorum.QuorumPeerMain",
             str(working_dir / "zoo.cfg"),
         ]
 
