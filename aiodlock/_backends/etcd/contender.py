@@ -134,7 +134,8 @@ class EtcdContender:
             return self.make_grant(ttl)
         range_response = response["responses"][0]["response_range"]
         holder = parse_entries(range_response)[0]
-        return QueueStatus(holder, int(range_response["count"]) - 1)
+        waiters = int(range_response["count"]) - 1
+        return QueueStatus(holder, waiters)
 
     async def keep_alive(self, waiter_ttl: float) -> bool:
         """Keep a waiter's key alive. Return False if the waiter has no key or the key expired."""
@@ -168,8 +169,9 @@ class EtcdContender:
         ]
         response = await self._gateway.request("kv/txn", {"success": queries})
         oldest, nearest = (item["response_range"] for item in response["responses"])
-        predecessors = parse_entries(nearest)[::-1]
-        own_entry = predecessors.pop() if predecessors else None
+        entries = parse_entries(nearest)[::-1]
+        predecessors = entries[:-1]
+        own_entry = entries[-1] if entries else None
         if own_entry and own_entry.key == self.key and own_entry.revision == self.revision:
             (holder,) = parse_entries(oldest)
             self.predecessors = predecessors[-_MAX_PREDECESSORS:]
