@@ -1125,7 +1125,10 @@ async def cron_job_stores_no_more_after_many_ticks(harness: BackendHarness) -> N
             mock.patch.object(_cron_runner.CronRunner, "_sleep_until_next_tick", idle),
             pytest.raises(asyncio.CancelledError),
         ):
-            await locks.run_job("a", work, cron="* * * * *")
+            # A job that cannot record its run retries forever. The mutation suite would abandon
+            # this coroutine, and the patches would stay in place for later tests.
+            async with asyncio.timeout(30):
+                await locks.run_job("a", work, cron="* * * * *")
         await finish_cleanup(locks)
 
     minutes = range(10_000, 10_006)  # Windows rejects the times just before 1970.
