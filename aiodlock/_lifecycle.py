@@ -31,6 +31,10 @@ _log = logging.getLogger("aiodlock")
 # The fixed part of the overall timeout of `aclose`: the time that it waits for `async with` lock
 # blocks to exit, plus a margin of 1 s. `aclose` adds `request_timeout` for each round trip.
 _CLOSE_TIMEOUT_S: Final = JOB_EXIT_TIMEOUT_S + 1.0
+_OWNER_ADVICE: Final = (
+    "Enter a shared client once, when the application starts, and use it elsewhere without "
+    "entering it."
+)
 
 
 class ClientLifecycle:
@@ -57,7 +61,7 @@ class ClientLifecycle:
         self._max_stall: float | None = None
         self.runtime: ClientRuntime | None = None
         self.is_closed = False
-        self._is_in_block = False
+        self._open_blocks = 0  # The number of `async with client` blocks that are running.
         self._close_task: asyncio.Task[None] | None = None
         self._pid = os.getpid()
         _lifecycles.add(self)
@@ -94,17 +98,28 @@ class ClientLifecycle:
         return runtime
 
     def enter_block(self) -> None:
-        """Open or reopen the client at the start of `async with client`."""
+        """Open or reopen the client at the start of `async with client`.
+
+        Raises:
+            RuntimeError: The client is being closed, or the end of this block would close it under
+                code that already holds a lease.
+        """
+        self._reset_if_forked()
         self._clear_stale_close_task()
         if self._close_task is not None:
-            raise RuntimeError("The LockClient is being closed")
+            raise RuntimeError(f"The LockClient is being closed. {_OWNER_ADVICE}")
         self.is_closed = False
-        self.get_or_create_runtime()
-        self._is_in_block = True
+        runtime = self.get_or_create_runtime()
+        if not self._open_blocks:
+            _check_no_lease_is_held(runtime)
+        self._open_blocks += 1
 
     async def exit_block(self, error: BaseException | None) -> None:
-        """Close the client at the end of `async with client`."""
-        self._is_in_block = False
+        """Close the client at the end of `async with client`, unless another block is running."""
+        # The count is already 0 if the block was entered before a fork, or in a closed loop.
+        self._open_blocks = max(0, self._open_blocks - 1)
+        if self._open_blocks:
+            return
         if can_await_during_exit(error):
             await self.aclose()
         elif self.runtime is not None and get_running_loop_or_none() is self.runtime.loop:
@@ -149,7 +164,7 @@ class ClientLifecycle:
         # `_lifecycles` to find the objects to reset. The garbage collector may already have removed
         # this one from that set, so add it back.
         _lifecycles.add(self)
-        if self._is_in_block:
+        if self._open_blocks:
             # A coroutine was abandoned inside `async with client`, and is being garbage-collected
             # together with the client. Collecting the coroutine exits the block and closes the
             # client, so do not warn.
@@ -184,6 +199,7 @@ class ClientLifecycle:
         )
         runtime.abandon_without_loop()
         self.runtime = None
+        self._open_blocks = 0
         self._factory.recreate_resources()
 
     def _start_closing(self) -> asyncio.Task[None]:
@@ -250,7 +266,18 @@ class ClientLifecycle:
         resources = self._factory.detach_inherited_resources()
         _inherited_resources.append((self.runtime, resources))
         self.runtime = None
+        self._open_blocks = 0
         self._close_task = None
+
+
+def _check_no_lease_is_held(runtime: ClientRuntime) -> None:
+    for controller in runtime.list_controllers():
+        if controller.is_held:
+            raise RuntimeError(
+                f"Cannot enter `{get_with_keyword()} client` while the client holds lock "
+                f"{controller.name!r}, because leaving the block would close the client and end "
+                f"that lease. {_OWNER_ADVICE}"
+            )
 
 
 def _reset_clients_after_fork() -> None:

@@ -18,6 +18,7 @@ from .._core import clock
 from .._core.backend import BackendFactory
 from .._core.credentials import Credentials
 from .._core.errors import TransientError
+from .._core.validation import to_plain_str
 from .connecting import TlsContext
 
 if TYPE_CHECKING:
@@ -157,8 +158,9 @@ def normalize_url(url: object) -> str:
         url = url.get_secret_value()
     if hasattr(url, "render_as_string"):
         url = url.render_as_string(hide_password=False)
+    text = to_plain_str(url) if isinstance(url, str) else str(url)
     # A URL that was read from a file usually ends with a newline.
-    text = str(url).strip()
+    text = text.strip()
     scheme = _SCHEME_PATTERN.match(text)
     if not scheme:
         if not isinstance(url, str):

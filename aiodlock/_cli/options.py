@@ -120,7 +120,7 @@ class _NoTracebackFormatter(logging.Formatter):
 
 
 def _should_print(record: logging.LogRecord) -> bool:
-    """Return False for the lost-lease warning, because `aiodlock run` prints its own message."""
+    """Return False for the lost-lease warning, because a single run prints its own message."""
     is_lease_lost = str(record.msg).startswith("Lost the lease on")
     return not (is_lease_lost and record.levelno == logging.WARNING)
 
@@ -132,7 +132,9 @@ def configure_logging(args: argparse.Namespace) -> None:
     """
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(_NoTracebackFormatter("aiodlock: %(message)s"))
-    handler.addFilter(_should_print)
+    is_job = getattr(args, "every", None) or getattr(args, "cron", None)
+    if not is_job:
+        handler.addFilter(_should_print)
     logger = logging.getLogger("aiodlock")
     logger.addHandler(handler)
     if args.verbose:

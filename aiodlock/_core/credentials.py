@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeAlias
 
 from .errors import TransientError
+from .validation import to_plain_str
 
 Password: TypeAlias = str | Callable[[], str | tuple[str, str] | Awaitable[str | tuple[str, str]]]
 """A password, or a function that returns a password or a `(user, password)` tuple."""
@@ -70,9 +71,9 @@ class Credentials:
             ) from error
         match result:
             case str(password) | (str(password),):
-                return default_user, password
+                return default_user, to_plain_str(password)
             case (str(user), str(password)):
-                return user or default_user, password
+                return to_plain_str(user) or default_user, to_plain_str(password)
         raise TransientError(
             "the 'password' function must return a str or a (user, password) tuple; "
             f"got {type(result).__qualname__}"

@@ -200,6 +200,9 @@ class CachedResultFound(Exception):  # noqa: N818 - a signal, not an error
 class LeaseLostError(LockError):
     """The lease was lost, or has less time left than `Lease.check` required.
 
+    The outcome of the work under the lease is unknown. The work may have been interrupted, or it
+    may have finished and committed. A retry must therefore be safe to repeat.
+
     If the latest attempts to extend the lease failed, `__cause__` is the last error.
 
     Attributes:

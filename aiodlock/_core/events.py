@@ -11,12 +11,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from . import clock, tokens
+from . import clock
 from .errors import CachedResultFound, LockTimeoutError, LostReason, ServerUnreachableError
 from .tasks import get_running_loop_or_none
 from .validation import describe_value
 
-LockKind = Literal["lock", "read", "write", "semaphore"]
+LockKind = Literal["lock", "read", "write", "semaphore", "election", "job"]
 Outcome = Literal["timeout", "unreachable", "cancelled", "closed", "cached", "error"]
 
 
@@ -27,7 +27,8 @@ class LockEvent:
     Args:
         acquisition: An ID shared by all events of the acquisition. Unique within the process.
         name: The name of the lock.
-        kind: The type of lock: "lock", "read", "write" or "semaphore".
+        kind: The type of lock: "lock", "read", "write", "semaphore", "election" or "job". For the
+            last two, a long wait is normal, because a standby waits until it is needed.
         holder: This client's `<label>:<client id>`.
         fencing_token: The lease's fencing token. None before the lock is acquired, and for Redlock
             with `fencing=False`.
@@ -182,26 +183,16 @@ class EventDispatcher:
         # The methods for which an exception has already been logged, as (observer index, name).
         self._failed_methods: set[tuple[int, str]] = set()
 
-    def start_tracking(
-        self, name: str, token_suffix: str, holder: str
-    ) -> AcquisitionTracker | None:
+    def start_tracking(self, name: str, kind: LockKind, holder: str) -> AcquisitionTracker | None:
         """Start tracking an acquisition, or return None if nothing would receive its events.
 
         Args:
             name: The name of the lock.
-            token_suffix: The owner token suffix, which identifies the type of lock.
+            kind: The type of lock.
             holder: This client's `<label>:<client id>`.
         """
         if not self._observers and not _log.isEnabledFor(logging.DEBUG):
             return None
-        access = tokens.parse_access_mode(token_suffix)
-        kind: LockKind
-        if access is None:
-            kind = "lock"
-        elif access == "permit":
-            kind = "semaphore"
-        else:
-            kind = access
         return AcquisitionTracker(self, name, kind, holder)
 
     def emit(self, method: str, event: LockEvent) -> None:

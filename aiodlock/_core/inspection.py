@@ -217,14 +217,15 @@ class LockInspector:
         return snapshot
 
     def _translate_errors(self) -> AbstractContextManager[None]:
-        return translate_errors(f"Request for lock {self._name!r} failed", name=self._name)
+        message = f"Request for lock {self._name!r} failed"
+        return translate_errors(message, name=self._name, timeout=self._timeout)
 
 
 async def list_locks(
     get_runtime: Callable[[], ClientRuntime], pattern: str, *, limit: int, timeout: float
 ) -> LockListing:
     """Implement `LockClient.list_locks`."""
-    validate_name(pattern, "'pattern'")
+    pattern = validate_name(pattern, "'pattern'")
     validate_count("limit", limit, MAX_LIST_LIMIT)
     if get_runtime().factory.plain_keys:
         raise UnsupportedFeatureError(

@@ -17,6 +17,7 @@ from typing import Final
 from . import tokens
 from .backend import Acquisition, Refused
 from .controller import LeaseController
+from .events import LockKind
 from .lease import Lease
 from .tasks import describe_current_owner, get_current_owner
 
@@ -43,6 +44,8 @@ def check_request_deadlock(current_value: str) -> None:
 class LockPolicy:
     """Defines how a lock type behaves. This base class is for exclusive, non-reentrant locks."""
 
+    kind: LockKind = "lock"
+    """The type of lock, as shown in events and metrics."""
     token_suffix = ""
     """Appended to the owner token to request a read lock, write lock or semaphore permit."""
     deadlock_advice = (

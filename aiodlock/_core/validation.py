@@ -36,15 +36,24 @@ def describe_value(value: object, max_length: int = 200) -> str:
     return text[:max_length]
 
 
+def to_plain_str(text: str) -> str:
+    """Return the `str` that is equal to `text`, which may be an instance of a subclass.
+
+    A subclass can format as something else. For example, a member of a `(str, Enum)` class that is
+    equal to "report" formats as "Name.REPORT", and so would get a different key.
+    """
+    return str.__str__(text)
+
+
 def validate_name(name: object, subject: str = "Lock name") -> str:
-    """Return `name` if it is a valid lock name. An error message starts with `subject`."""
+    """Return a valid lock name as a plain `str`. An error message starts with `subject`."""
     rule = f"{subject} {_NAME_RULE}"
     if not isinstance(name, str):
         raise TypeError(f"{rule}; got {describe_value(name)}")
     size = _count_utf8_bytes(name, rule)
     if not 0 < size <= _MAX_NAME_BYTES:
         raise ValueError(f"{rule}; got {describe_value(name, 40)} with {size} bytes")
-    return name
+    return to_plain_str(name)
 
 
 def validate_stable_name(name: object, subject: str = "Lock name") -> str:
@@ -55,7 +64,7 @@ def validate_stable_name(name: object, subject: str = "Lock name") -> str:
             f"{subject} must be the same in every process, but {name[:80]!r} contains a memory "
             "address; use a stable identifier, such as a database ID"
         )
-    return str(name) if type(name) is LiteralName else name
+    return name
 
 
 def validate_plain_key(name: str, prefix: str) -> None:
@@ -102,7 +111,7 @@ def has_memory_address(text: str) -> bool:
 
 
 def validate_prefix(prefix: object) -> str:
-    """Return `prefix` if it is a valid key prefix."""
+    """Return a valid key prefix as a plain `str`."""
     requirement = (
         f"'prefix' must be a str of at most {_MAX_PREFIX_BYTES} UTF-8 bytes "
         "and must not contain '{' or '}'"
@@ -111,11 +120,11 @@ def validate_prefix(prefix: object) -> str:
         raise TypeError(f"{requirement}; got {describe_value(prefix)}")
     if "{" in prefix or "}" in prefix or _count_utf8_bytes(prefix, requirement) > _MAX_PREFIX_BYTES:
         raise ValueError(f"{requirement}; got {describe_value(prefix, 40)}")
-    return prefix
+    return to_plain_str(prefix)
 
 
 def validate_label(label: object) -> str:
-    """Return `label` if it is a valid client label."""
+    """Return a valid client label as a plain `str`."""
     requirement = (
         "'label' must be a str of 1 to 64 characters "
         "and may contain only ASCII letters, digits, '.', '_' and '-'"
@@ -124,7 +133,7 @@ def validate_label(label: object) -> str:
         raise TypeError(f"{requirement}; got {describe_value(label)}")
     if not _LABEL_PATTERN.fullmatch(label):
         raise ValueError(f"{requirement}; got {describe_value(label, 80)}")
-    return label
+    return to_plain_str(label)
 
 
 def _count_utf8_bytes(text: str, requirement: str) -> int:

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import datetime
+import enum
 import functools
 import inspect
 import itertools
+import numbers
 import re
 import string
+import uuid
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager
+from types import NoneType
 from typing import Any, Final, NamedTuple, ParamSpec, TypeAlias, TypeVar
 
-from .._core.validation import describe_value, has_memory_address, validate_name
+from .._core.validation import describe_value, has_memory_address, to_plain_str, validate_name
 from .signatures import get_signature
 
 _P = ParamSpec("_P")
@@ -24,6 +29,8 @@ _FIELD_PATTERN: Final = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*")
 _SECRET_MASK: Final = "*" * 10  # pydantic hides secret values behind this string.
 _NONE_PATTERN: Final = re.compile(r"(?<![A-Za-z])None(?![A-Za-z])")
 _FORMATTER: Final = string.Formatter()
+# The types whose text identifies the value, and is the same in every process.
+_FIELD_TYPES: Final = (str, numbers.Number, uuid.UUID, datetime.date, datetime.time, NoneType)
 
 
 class _TemplatePart(NamedTuple):
@@ -58,8 +65,7 @@ class NameTemplate:
         """Return the lock name for a call with these arguments.
 
         Raises:
-            TypeError: The name would differ between processes, for example because a template field
-                refers to a set, whose order varies.
+            TypeError: The text of a field's value does not identify that value.
         """
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
@@ -68,10 +74,8 @@ class NameTemplate:
             name += literal
             if field is not None:
                 value, _ = _FORMATTER.get_field(field, (), bound.arguments)
-                converted = _FORMATTER.convert_field(value, conversion)
                 filled_spec = (spec or "").format_map(bound.arguments)
-                text = format(converted, filled_spec)
-                self._reject_process_dependent_field(field, value, text)
+                text = self._format_field(field, value, conversion, filled_spec)
                 name += self._sanitize_field(index, value, text)
         return name
 
@@ -82,25 +86,23 @@ class NameTemplate:
         """
         return text
 
-    def _reject_process_dependent_field(self, field: str, value: object, text: str) -> None:
-        """Raise TypeError if `text`, the formatted `value`, would differ between processes.
+    def _format_field(self, field: str, value: object, conversion: str | None, spec: str) -> str:
+        """Format a field as an f-string would. Raise TypeError unless the text identifies `value`.
 
-        This is the case for a set, and for an object that is formatted with its memory address.
-        Strings are not checked here, because `validate_stable_name` later rejects any lock name
-        that contains an address.
+        With a conversion such as `!s`, the user vouches for the text, unless it is known to differ
+        between processes.
         """
-        if isinstance(value, set | frozenset) and "{" in text:
+        if conversion is None:
+            is_identified = _is_identified_by_text(value, spec)
+        else:
+            is_identified = not _has_process_dependent_text(value, conversion)
+        if not is_identified:
             raise TypeError(
-                f"Template {self._text!r}: {{{field}}} is a set. The order of a set's elements "
-                "differs between processes, so each process would use a different lock name. "
-                "To fix this, pass a sorted list."
+                f"Template {self._text!r}: {{{field}}} has the type {type(value).__qualname__}, "
+                "whose text does not identify its value. A field must be a string, a number, a "
+                f"UUID, a date or a time. {_suggest_field(field, value)}"
             )
-        if not isinstance(value, str) and has_memory_address(text):
-            raise TypeError(
-                f"Template {self._text!r}: {{{field}}} puts a memory address in the lock name "
-                f"({text[:80]!r}), so each process would use a different lock. "
-                f"Use a value that is the same in every process, such as {{{field}.id}}."
-            )
+        return format(_FORMATTER.convert_field(value, conversion), spec)
 
     def _validate_fields(self, text: str) -> bool:
         """Validate each field in `text`, and return whether `text` has any fields.
@@ -131,6 +133,41 @@ class NameTemplate:
                 "a parameter of the function, or an attribute of a parameter. The function's "
                 f"parameters are: {', '.join(parameters) or '(none)'}"
             )
+
+
+def _is_identified_by_text(value: object, spec: str) -> bool:
+    """Return whether `value` has one of the `_FIELD_TYPES`, or formats like a value that does."""
+    if isinstance(value, enum.Enum):
+        plain_value = value.value
+    elif isinstance(value, str):
+        plain_value = to_plain_str(value)
+    else:
+        return isinstance(value, _FIELD_TYPES)
+    return isinstance(plain_value, _FIELD_TYPES) and format(value, spec) == format(
+        plain_value, spec
+    )
+
+
+def _has_process_dependent_text(value: object, conversion: str) -> bool:
+    """Return whether `value` is a set, whose order varies, or prints its memory address."""
+    if isinstance(value, str):
+        return False  # `validate_stable_name` rejects a string that contains an address.
+    text = _FORMATTER.convert_field(value, conversion)
+    return isinstance(value, set | frozenset) or has_memory_address(text)
+
+
+def _suggest_field(field: str, value: object) -> str:
+    """Return advice on what to write in place of a rejected field."""
+    if isinstance(value, enum.Enum):
+        return f"Write {{{field}.value}} or {{{field}.name}}."
+    if isinstance(value, bytes | bytearray):
+        return "Call .decode() on the value before you pass it."
+    if isinstance(value, set | frozenset):
+        return f"The order of a set varies, so pass a sorted list and write {{{field}!r}}."
+    return (
+        f"Use an attribute, such as {{{field}.id}}. If the text is unique, never changes and has "
+        f"no memory address or masked secret, write {{{field}!s}} or {{{field}!r}}."
+    )
 
 
 class OnceNameTemplate(NameTemplate):
@@ -221,6 +258,7 @@ class NameFunction:
         name = self._build_name(*bound.args, **bound.kwargs)
         if not isinstance(name, str):
             raise TypeError(f"{self._subject} must return a str; got {describe_value(name)}")
+        name = to_plain_str(name)
         values = (*bound.args, *bound.kwargs.values())
         sets = [value for value in values if isinstance(value, set | frozenset)]
         if any(value and str(value) in name for value in sets):

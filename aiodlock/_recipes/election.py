@@ -3,10 +3,19 @@
 from __future__ import annotations
 
 import types
+from typing import Final
 
 from .._core.inspection import Holder
 from .._core.lease import Lease
 from .._core.lock import Lock
+from .._core.policy import LockPolicy
+
+
+class _ElectionPolicy(LockPolicy):
+    kind = "election"
+
+
+ELECTION_POLICY: Final = _ElectionPolicy()
 
 
 class Election:

@@ -33,9 +33,9 @@ from .standby import (
     COOLDOWN_TOLERANCE_S,
     AccessDeniedBackoff,
     CooldownShortener,
-    RefusalCallbackPolicy,
+    JobPolicy,
 )
-from .work import FailureBackoff, RunOutcome, log_lease_lost, run_work, validate_retry
+from .work import FailureBackoff, RunOutcome, run_work, validate_retry
 
 _log = logging.getLogger("aiodlock")
 
@@ -64,7 +64,7 @@ class Job:
         if max_hold is not None:
             options = options._replace(max_hold=max_hold + STOP_GRACE_S + options.ttl)
         options = options._replace(is_standby=True)
-        policy = RefusalCallbackPolicy(self._on_refused)
+        policy = JobPolicy(self._on_refused)
         self.lock = Lock(get_runtime, name, options, policy)
         self._work = adapt_to_take_lease(
             work, "run_job()", "one argument (the lease) or no arguments", 0
@@ -105,8 +105,8 @@ class Job:
                 # The server has stored the cooldown, so forget the local copy. Otherwise this
                 # instance would restore the cooldown after a user removed it with break_lock().
                 self._pending_cooldown_until = -math.inf
-        except LeaseLostError as lost_error:
-            log_lease_lost(lost_error, has_succeeded=self.has_succeeded)
+        except LeaseLostError:
+            pass  # The lease's controller has reported the loss.
         except PermissionDeniedError as error:
             if not self._has_connected:
                 raise

@@ -8,6 +8,7 @@ from typing import Final
 from .._core import tokens
 from .._core.backend import Acquisition
 from .._core.controller import LeaseController
+from .._core.events import LockKind
 from .._core.lock import Lock
 from .._core.options import ResolvedOptions
 from .._core.policy import LockPolicy
@@ -47,7 +48,8 @@ class SharedLockPolicy(LockPolicy):
     the backend whether the caller wants a read lock, a write lock or a permit.
     """
 
-    def __init__(self, token_suffix: str) -> None:
+    def __init__(self, kind: LockKind, token_suffix: str) -> None:
+        self.kind = kind
         self.token_suffix = token_suffix
 
     def check_self_deadlock(
@@ -83,8 +85,8 @@ class SharedLockPolicy(LockPolicy):
         )
 
 
-READ_POLICY: Final = SharedLockPolicy(tokens.READ_SUFFIX)
-WRITE_POLICY: Final = SharedLockPolicy(tokens.WRITE_SUFFIX)
+READ_POLICY: Final = SharedLockPolicy("read", tokens.READ_SUFFIX)
+WRITE_POLICY: Final = SharedLockPolicy("write", tokens.WRITE_SUFFIX)
 
 
 class Semaphore(Lock):
@@ -105,7 +107,7 @@ class Semaphore(Lock):
         options: ResolvedOptions,
         permits: int,
     ) -> None:
-        policy = SharedLockPolicy(tokens.format_semaphore_suffix(permits))
+        policy = SharedLockPolicy("semaphore", tokens.format_semaphore_suffix(permits))
         super().__init__(get_runtime, name, options, policy)
         self._permits = permits
 

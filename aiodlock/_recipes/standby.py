@@ -33,8 +33,10 @@ _DENIED_BACKOFF: Final = Backoff(initial=0.5, maximum=5)
 _DENIED_LOG_INTERVAL_S: Final = 60.0
 
 
-class RefusalCallbackPolicy(LockPolicy):
-    """An exclusive lock policy that calls `callback` each time an attempt finds the lock busy."""
+class JobPolicy(LockPolicy):
+    """The policy for a job's lock. It calls `callback` each time an attempt finds the lock busy."""
+
+    kind = "job"
 
     def __init__(self, callback: Callable[[Refused], None]) -> None:
         self._callback = callback

@@ -84,12 +84,6 @@ async def run_work(
         later_cancellation = await wait_for_exit(work_task)
         cancelled = later_cancellation or cancelled
     was_lost = controller.lost_reason not in (None, LostReason.CLOSED)
-    caller = asyncio.current_task()
-    has_several_cancellations = caller is not None and caller.cancelling() > 1
-    if was_lost and has_several_cancellations:
-        # The loss accounts for one cancellation. Any other takes precedence, so the caller's block
-        # will not report the loss.
-        log_lease_lost(controller.make_lost_error())
     error = _get_task_error(work_task)
     if has_timed_out:
         timeout_error = TimeoutError(f"Timed out after max_hold={max_hold:g} s")
@@ -139,15 +133,6 @@ class FailureBackoff:
             self.reset()
         self._failures += 1
         return compute_delay(self._retry, self._failures - 1)
-
-
-def log_lease_lost(error: LeaseLostError, *, has_succeeded: bool = False) -> None:
-    """Log that a lease was lost, and whether the work under it had succeeded nevertheless."""
-    fields = {"lock_name": error.name, "lock_reason": error.reason.name}
-    if has_succeeded:
-        _log.warning("Job %r finished after losing its lease: %s", error.name, error, extra=fields)
-    else:
-        _log.warning("Job %r was interrupted: %s", error.name, error, extra=fields)
 
 
 def validate_retry(retry: object) -> Backoff:

@@ -165,7 +165,7 @@ def _make_lease_dependency(
         if STATE_KEY not in _connection.scope:
             raise RuntimeError(_NOT_INSTALLED_MESSAGE)
         try:
-            _client._validate_name(_name)  # noqa: SLF001
+            lock_name = _client._validate_name(_name)  # noqa: SLF001
         except ValueError as error:
             problem = {"type": "value_error", "loc": ("lock",), "msg": str(error), "input": _name}
             raise make_validation_error(_connection, [problem]) from error
@@ -175,7 +175,7 @@ def _make_lease_dependency(
             # request would close dependencies that the thread is still using. By default, let the
             # endpoint finish even if the lease is lost.
             lock_options.setdefault("on_lost", "raise")
-        return _client.lock(LiteralName(_name), **lock_options)
+        return _client.lock(LiteralName(lock_name), **lock_options)
 
     async def hold_for_handler(
         _connection: HTTPConnection, _lock: Annotated[Lock, Depends(get_lock)]
@@ -255,13 +255,9 @@ def _track_handler(connection: HTTPConnection, lease: Lease) -> Iterator[None]:
 
 
 async def _release_after_response(lease: Lease) -> None:
-    """Release the lease. The response has been sent, so a failure or a loss can only be logged."""
+    """Release the lease. The response has been sent, so a failure can only be logged."""
     try:
-        if lease.is_held:
-            async with lease:  # Unlike `release`, this reports a loss that the server discovers.
-                pass
-        else:
-            await lease.release()
+        await lease.release()
     except LockError as error:
         _log.warning("After the response was sent: %s", error, extra={"lock_name": lease.name})
 

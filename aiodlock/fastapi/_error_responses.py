@@ -120,7 +120,9 @@ def _make_error_handlers(
         ServerUnreachableError: _LockErrorHandler(
             503, "The lock server is unavailable. Try again later.", retry_headers
         ),
-        LeaseLostError: _LockErrorHandler(409, "The lock was lost while processing the request."),
+        LeaseLostError: _LockErrorHandler(
+            409, "The lock was lost. The request may or may not have taken effect."
+        ),
         StaleFenceError: _LockErrorHandler(409, "A newer request has taken over the lock."),
         LockError: _LockErrorHandler(500, "The request failed because of an internal lock error."),
     }

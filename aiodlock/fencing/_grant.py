@@ -39,7 +39,8 @@ class Grant:
     fencing_token: int
 
     def __post_init__(self) -> None:
-        validate_name(self.name)
+        # A frozen dataclass rejects normal assignment.
+        object.__setattr__(self, "name", validate_name(self.name))
         _validate_fencing_token(self.fencing_token)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import secrets
 from collections.abc import Sequence
 from datetime import timedelta
@@ -12,14 +11,12 @@ from typing import Any, Final, cast
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.client import Pipeline
 from redis.exceptions import ConnectionError as RedisConnectionError
-from redis.exceptions import MasterDownError, ReadOnlyError, ResponseError
 
 from .._backends.redis.compat import (
     FENCE_INTERNALS,
     check_client_internals,
     check_redis_py_internals,
     check_resp3_support,
-    reconnect_pool,
 )
 from .._backends.redis.connection.protocol import CLIENT_ERRORS, describe_error
 from .._backends.redis.connection.sentinel import uses_sentinel
@@ -30,8 +27,6 @@ from ._sentinel import execute_on_primary
 # Lua's unpack() fails at about 8000 arguments, so this limit leaves a wide safety margin.
 _MAX_COMMAND_ARGS: Final = 1000
 _ESCAPES: Final = str.maketrans({"{": "%7B", "}": "%7D", "%": "%25"})
-# Redis 6.2 wraps these codes in a generic script error.
-_DEMOTED_PATTERN: Final = re.compile(r"\b(READONLY|MASTERDOWN|NOREPLICAS|MISCONF)\b")
 
 CommandArg = str | bytes | int | float
 
@@ -45,6 +40,9 @@ class RedisFence:
 
     The fence's key has no TTL. If it expired, the newest token would be forgotten, and a former
     holder's old token would be accepted again. Delete the key when you delete the data.
+
+    Read the data from the server that checks the token. After a failover, another connection may
+    still lead to the former primary. A read that you pass to `write` is always safe.
 
     Args:
         redis: A `redis.asyncio.Redis` or `RedisCluster`, which you are responsible for closing. It
@@ -227,21 +225,10 @@ class RedisFence:
             if uses_sentinel(self._redis):
                 return await execute_on_primary(self._redis, "EVAL", script, 1, key, *arguments)
             return await self._redis.eval(script, 1, key, *cast(Any, arguments))
-        except CLIENT_ERRORS as error:
-            if isinstance(self._redis, Redis) and _may_be_demoted(error):
-                # Replace every connection. Otherwise, the caller could read old data from the
-                # former primary, and write the result to the new one.
-                await reconnect_pool(self._redis.connection_pool)
+        except CLIENT_ERRORS:
             raise
         except Exception as error:  # From the user's code, such as a credential provider.
             raise RedisConnectionError(describe_error(error)) from error
-
-
-def _may_be_demoted(error: BaseException) -> bool:
-    """Return whether a former primary gives this error. redis-py reconnects after LOADING."""
-    if isinstance(error, ReadOnlyError | MasterDownError):
-        return True
-    return isinstance(error, ResponseError) and _DEMOTED_PATTERN.search(str(error)) is not None
 
 
 def _read_script_file(name: str) -> str:

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from aiodlock._backends.postgres import build_other_roles_sql
 from aiodlock._backends.sql_adapters import Row, SqlAdapter, create_sql_adapter
-from aiodlock._core.validation import describe_value
+from aiodlock._core.validation import describe_value, to_plain_str
 
 from ._grant import Grant, HasFencingToken, make_stale_fence_error, to_grant, validate_name
 
@@ -80,6 +80,7 @@ class SqlFence:
                 "'table' must be an identifier of at most 58 letters, digits and underscores, "
                 f"optionally qualified with a schema; got {describe_value(table)}"
             )
+        table = to_plain_str(table)
         self._tables = {
             "fence": _quote_identifier(table),
             "once": _quote_identifier(f"{table}_once"),
@@ -193,7 +194,8 @@ class SqlFence:
             Exception: Errors from the database driver propagate. See `claim` for how to handle
                 serialization errors.
         """
-        adapter = await self._create_transaction_adapter(connection, validate_name(name))
+        name = validate_name(name)
+        adapter = await self._create_transaction_adapter(connection, name)
         inserted_row = await self._execute(adapter, _CLAIM_ONCE_SQL, name)
         return inserted_row is not None
 

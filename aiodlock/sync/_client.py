@@ -77,10 +77,12 @@ class LockClient:
     were held at the time of the fork. In the child, they are marked as lost with the reason
     `CLOSED`.
 
-    Leaving a `with client` block closes the client, and entering another one reopens it. Closing is
-    optional. When the process exits, the leases of the main thread and of finished threads are
-    released. The leases of running daemon threads are left to expire, because those threads may
-    still be working.
+    Leaving the last `with client` block closes the client, and entering another one reopens it.
+    Entering the first block raises `RuntimeError` if the client already holds a lease.
+
+    Closing is optional. When the process exits, the leases of the main thread and of finished
+    threads are released. The leases of running daemon threads are left to expire, because those
+    threads may still be working.
 
     Args:
         redis: A `redis.asyncio.Redis` or `RedisCluster` that no other code uses, because its
@@ -253,6 +255,7 @@ class LockClient:
         """Return a decorator that holds a lock during each call of a function.
 
         Decorating does not contact the server. Each call raises the same errors as `with lock`.
+        If a call raises `LeaseLostError`, the function has run, and its return value is discarded.
 
         Args:
             name: A template for the lock name, or a callable that returns the lock name. A template
@@ -264,7 +267,8 @@ class LockClient:
         Raises:
             TypeError: An option has the wrong type, or the decorated function is async or a
                 generator. The body of such a function would run after the lock is released. Also
-                raised for an object other than a function, such as a Celery task.
+                raised for an object other than a function, such as a Celery task. A call raises it
+                if a template field has a type that `aiodlock.LockClient.locked` does not allow.
             ValueError: A template field is not a parameter of the decorated function, or an option
                 is out of range.
         """
@@ -321,7 +325,7 @@ class LockClient:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        self.close()
+        background_loop.run_to_completion(lambda: self._async_client.__aexit__(None, None, None))
 
     def __repr__(self) -> str:
         return repr(self._async_client)

@@ -531,17 +531,17 @@ async def test_break_truncates_long_waiter_list(cli: CliRunner, redis: Redis) ->
 
 async def test_break_with_wrong_fencing_token_fails(cli: CliRunner, locks: LockClient) -> None:
     """A script can make sure that it breaks only the lease that it inspected earlier."""
-    async with locks.lock("a", auto_extend=False) as lease:
-        number = str(lease.fencing_token - 1)
-        result = await cli("break", "a", "--yes", "--fencing-token", number)
-        assert result.code == 4
-        assert f"nothing to break: no current lease has fencing token {number}" in result.err
-        assert f"fencing token: {lease.fencing_token}" in result.err
-        await lease.extend()
-        result = await cli("break", "a", "--yes", "--fencing-token", str(lease.fencing_token))
-        assert result.code == 0
-        assert not (await locks.lock("a").inspect()).held
-        await lease.release()
+    lease = await locks.lock("a", auto_extend=False).acquire()
+    number = str(lease.fencing_token - 1)
+    result = await cli("break", "a", "--yes", "--fencing-token", number)
+    assert result.code == 4
+    assert f"nothing to break: no current lease has fencing token {number}" in result.err
+    assert f"fencing token: {lease.fencing_token}" in result.err
+    await lease.extend()
+    result = await cli("break", "a", "--yes", "--fencing-token", str(lease.fencing_token))
+    assert result.code == 0
+    assert not (await locks.lock("a").inspect()).held
+    await lease.release()
 
 
 # All commands

@@ -19,6 +19,7 @@ from tests.support.holders import KEY
 from tests.support.internals import _run_process, _stop_child, _supervise
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
+from tests.support.virtual.loop import VirtualLoop
 
 
 class StubbornChild:
@@ -105,3 +106,12 @@ async def test_command_is_killed_immediately_if_lock_has_new_owner(
         await lease.extend()
     await asyncio.wait_for(ending, 0.001)  # The lease had 58 s left.
     assert list(child.signals) == ["TERM", "KILL"]
+
+
+async def test_pause_is_not_reported_as_a_failed_extension(
+    locks: LockClient, virtual_loop: VirtualLoop, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with locks.lock("n", ttl=6) as lease:
+        virtual_loop.call_later(0.1, virtual_loop.block, 4.6)
+        assert await _supervise(cast(_run_process.ChildProcess, StubbornChild()), lease) is None
+    assert "because this process was probably paused" in caplog.text

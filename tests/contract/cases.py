@@ -22,6 +22,8 @@ import contextvars
 import functools
 import itertools
 import time
+import unittest
+import uuid
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, TypeAlias, TypeVar
 from unittest import mock
@@ -53,7 +55,9 @@ from tests.support.internals import (
     _tokens,
     get_controller,
 )
+from tests.support.names import make_member
 from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
+from tests.support.recorder import RecordingObserver
 from tests.support.timing import (
     RESOLUTION_S,
     assert_elapsed,
@@ -849,6 +853,32 @@ async def names_may_contain_special_characters(harness: BackendHarness) -> None:
     for lease in await asyncio.gather(*waiting):
         assert await lease.release() is True
     assert await harness.leftovers() == []
+
+
+@contract_case
+async def enum_name_is_stored_as_its_value(harness: BackendHarness) -> None:
+    """The name is used nowhere else, so no cache can contain the key for the plain string."""
+    value = f"report-{uuid.uuid4()}"
+    name = make_member(value)
+    locks = await harness.new_client()
+    async with locks.lock(name) as lease:
+        assert list((await locks.list_locks()).locks) == [value]
+        assert await harness.get_value(value) == expected_value(lease)
+        assert f"{lease.name}" == value
+
+
+@contract_case
+async def loss_that_release_discovers_is_reported_once(harness: BackendHarness) -> None:
+    observer = RecordingObserver()
+    locks = await harness.new_client(observer=observer)
+    lease = await locks.lock("a").acquire()
+    await harness.delete("a")
+    with unittest.TestCase().assertLogs("aiodlock", "WARNING") as logs:
+        assert await lease.release() is False
+        assert await lease.release() is False
+    assert sum("Lost the lease on 'a'" in line for line in logs.output) == 1
+    assert lease.state == "lost"
+    assert observer.event_names == ["waiting", "acquired", "lost"]
 
 
 @contract_case

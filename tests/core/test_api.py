@@ -959,12 +959,12 @@ async def test_locked_rejects_values_that_contain_a_memory_address(
     async def settle(account: Account, order: object) -> None:
         pytest.fail("without a lock")
 
-    with pytest.raises(TypeError, match=r"every process, such as \{order\.id\}\."):
+    with pytest.raises(TypeError, match=r"such as \{order\.id\}\..* no memory address"):
         await settle(Account(5), value)
     assert await redis.keys() == []
 
 
-@pytest.mark.parametrize("template", ["orders:{order}", "{{all orders}}:{order}"])
+@pytest.mark.parametrize("template", ["orders:{order!s}", "{{all orders}}:{order!s}"])
 async def test_locked_ignores_the_repr_of_a_value_that_is_formatted_with_str(
     locks: LockClient, template: str
 ) -> None:
@@ -987,7 +987,7 @@ async def test_locked_rejects_sets(locks: LockClient, redis: Redis, value: objec
     async def settle(tags: object) -> None:
         pytest.fail("without a lock")
 
-    with pytest.raises(TypeError, match=r"\{tags\} is a set.*pass a sorted list"):
+    with pytest.raises(TypeError, match=r"\{tags\} has the type .*set,.*pass a sorted list"):
         await settle(value)
     assert await redis.keys() == []
 
@@ -996,14 +996,7 @@ async def test_locked_rejects_sets(locks: LockClient, redis: Redis, value: objec
     "value",
     [
         *(5, None, Decimal("1.5"), uuid.UUID(int=7), date(2026, 1, 2), Fraction(1, 3)),
-        *(
-            CustomReprObject(5),
-            CustomReprObject,
-            LostReason.CLOSED,
-            "crash at 0x7f",
-            {"a": [1]},
-            (b"x",),
-        ),
+        *(LostReason.CLOSED, "crash at 0x7f"),
     ],
 )
 async def test_locked_accepts_values_with_a_stable_string_form(

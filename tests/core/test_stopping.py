@@ -191,7 +191,7 @@ async def test_loss_shortens_the_time_that_a_worker_has_to_stop(
     expected = [0, *[lost_at] * is_cancelled_on_loss, min(lost_at + GRACE_S, STOP_GRACE_S)]
     assert body.delays == pytest.approx(expected, abs=0.01)
     assert list_warnings(caplog) == ["g:n"]
-    assert caplog.text.count("Job 'g:n' was interrupted: Lost the lease") == 1
+    assert caplog.text.count("Lost the lease on 'g:n'") == 1
 
 
 @pytest.mark.parametrize("stopped_at", [1, 2 * GRACE_S], ids=["during cleanup", "after cleanup"])
@@ -206,7 +206,7 @@ async def test_loss_before_a_shutdown_is_logged_once(
     await asyncio.sleep(stopped_at)
     task.cancel()
     await asyncio.wait([task])
-    assert caplog.text.count("Job 'g:n' was interrupted: Lost the lease") == 1
+    assert caplog.text.count("Lost the lease on 'g:n'") == 1
 
 
 class SlowCleanup:

@@ -488,7 +488,8 @@ async def test_request_that_loses_its_lock_is_cancelled_and_gets_409(
         await wait_until(partial(_is_free, redis))
     assert response.status_code == status
     if end != "done":
-        assert response.json() == {"detail": "The lock was lost while processing the request."}
+        detail = "The lock was lost. The request may or may not have taken effect."
+        assert response.json() == {"detail": detail}
         assert work.cancelled == ["invoice:42"]
 
 

@@ -368,7 +368,7 @@ async def test_lease_lost_during_the_commit_is_logged(
     app.post("/", dependencies=declare("session first", session))(Counter().increment)
     assert await post_concurrently(app) == [200]
     (message,) = caplog.messages
-    assert message.startswith("After the response was sent: Lost the lease on 'item'")
+    assert message.startswith("Lost the lease on 'item'")
 
 
 async def test_outage_during_the_confirmation_does_not_fail_a_valid_lease(

@@ -13,15 +13,13 @@ from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import ConnectionError as RedisConnectionError
-from redis.exceptions import RedisError, ResponseError
+from redis.exceptions import ResponseError
 
 from aiodlock import LeaseLostError, LockClient
 from aiodlock.fencing import Grant, RedisFence, StaleFenceError
 from aiodlock.testing import LockServer, lock_server
 from tests.conftest import MakeClient
-from tests.support.compat import REDIS_PY_VERSION
 from tests.support.holders import LOCK_TYPES, get_lease
-from tests.support.internals import get_connection
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.keys import leftover_keys
 from tests.support.servers import redis as redis_servers
@@ -219,68 +217,33 @@ async def test_retried_claim_is_idempotent(proxy: ChaosProxy, redis: Redis) -> N
         assert await fence.claim_once("task:1") is False
 
 
-async def read_on_five_connections(redis: Redis) -> list[object]:
-    connections = [await get_connection(redis.connection_pool) for _ in range(5)]
-    replies: list[object] = []
-    for connection in connections:
-        await connection.send_command("GET", TOTAL_KEY)
-        replies.append(await connection.read_response())
-        await redis.connection_pool.release(connection)
-    return replies
-
-
-@pytest.mark.parametrize("error", ["READONLY", "MASTERDOWN", "NOREPLICAS"])
-async def test_no_connection_stays_on_a_demoted_server(proxy: ChaosProxy, error: str) -> None:
-    """Otherwise, the fence would accept a write that is based on a read from that server.
+async def test_failover_fails_loudly_until_every_client_has_reconnected(proxy: ChaosProxy) -> None:
+    """If only the fence's client reconnected, it would accept writes that are based on old data.
 
     Like a DNS name, the proxy sends only new connections to the new primary.
     """
+
+    async def deposit(grant: Grant) -> None:
+        await fence.claim(grant)
+        total = int(await reader.get(TOTAL_KEY) or 0)
+        await fence.write(grant, ("SET", TOTAL_KEY, total + 1))
+
     new_port = proxy.server_port
     async with lock_server() as old, Redis.from_url(old.url) as admin:
-        if error == "NOREPLICAS" and (await admin.info())["redis_version"].startswith("6."):
-            pytest.skip("Redis 6.2.6 ignores min-replicas-to-write in scripts")
         proxy.server_port = old.port
-        async with Redis.from_url(proxy.url) as redis:
+        async with Redis.from_url(proxy.url) as redis, Redis.from_url(proxy.url) as reader:
             fence = RedisFence(redis)
-            await fence.claim(FIRST)
-            await fence.write(FIRST, ("SET", TOTAL_KEY, "old"))
-            await read_on_five_connections(redis)
-            in_use = await get_connection(redis.connection_pool)
-            if error == "NOREPLICAS":
-                await admin.config_set("min-replicas-to-write", 1)
-            else:
-                await admin.replicaof("127.0.0.1", 1)
-            if error == "MASTERDOWN":
-                await admin.config_set("replica-serve-stale-data", "no")
+            await deposit(FIRST)
+            await admin.replicaof("127.0.0.1", 1)
             proxy.server_port = new_port
-            with pytest.raises(RedisError):
-                await fence.claim(SECOND)
-            await redis.connection_pool.release(in_use)
-            if REDIS_PY_VERSION < (7, 2):
-                await redis.connection_pool.disconnect()  # As the documentation advises.
-            await fence.claim(SECOND)
-            await fence.write(SECOND, ("SET", TOTAL_KEY, "new"))
-            assert await read_on_five_connections(redis) == [b"new"] * 5
-            connections = proxy.connections
-            await read_on_five_connections(redis)
-            assert proxy.connections == connections
-
-
-async def test_rejected_fence_call_does_not_disturb_other_commands() -> None:
-    async def read() -> None:
-        for _ in range(100):
-            await redis.get(TOTAL_KEY)
-
-    async def claim() -> None:
-        for _ in range(20):
-            with pytest.raises(ResponseError, match="read only replica"):
-                await RedisFence(redis).claim(FIRST)
-
-    async with (
-        lock_server("--replicaof", "127.0.0.1", "1") as server,
-        Redis.from_url(server.url, retry=Retry(NoBackoff(), 0)) as redis,
-    ):
-        await asyncio.gather(claim(), *(read() for _ in range(10)))
+            for _ in range(3):
+                with pytest.raises(ResponseError, match="read only replica"):
+                    await deposit(SECOND)
+            for client in (reader, redis):  # As the documentation advises.
+                await client.connection_pool.disconnect()
+            await deposit(SECOND)
+            await deposit(THIRD)
+            assert await fence.write(THIRD, ("GET", TOTAL_KEY)) == [b"2"]
 
 
 async def test_key_with_foreign_data_is_not_modified(redis: Redis) -> None:

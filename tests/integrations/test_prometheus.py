@@ -18,7 +18,7 @@ from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
-from aiodlock import Lease, LeaseLostError
+from aiodlock import Lease, LeaseLostError, LockClient
 from aiodlock.otel import OtelObserver
 from tests.conftest import MakeClient
 
@@ -71,9 +71,51 @@ async def scrape_after_incidents(make_client: MakeClient) -> list[Sample]:
                 closing = asyncio.create_task(locks.aclose())
                 await asyncio.Event().wait()
         await closing
-        families = text_string_to_metric_families(generate_latest().decode())
+        return scrape()
     finally:
         provider.shutdown()
+
+
+async def scrape_healthy_deployment(make_client: MakeClient) -> list[Sample]:
+    """Run jobs, an election and a partitioner on two instances, and shut them down."""
+
+    async def work() -> None:
+        await asyncio.sleep(8)
+
+    async def serve(item: str) -> None:
+        await asyncio.Event().wait()
+
+    async def lead(locks: LockClient) -> None:
+        while True:
+            async with locks.election("leader"):
+                await asyncio.sleep(30)
+
+    async def share(locks: LockClient) -> None:
+        async with locks.partitioner("bots", ["a", "b"], serve):
+            await asyncio.Event().wait()
+
+    provider = MeterProvider([PrometheusMetricReader()])
+    observer = OtelObserver(meter_provider=provider, name_attribute=str)
+    tasks = []
+    try:
+        for _ in range(2):
+            locks = make_client(observer=observer)
+            tasks.append(asyncio.create_task(locks.run_job("every", work, every=60)))
+            tasks.append(asyncio.create_task(locks.run_job("cron", work, cron="* * * * *")))
+            tasks.append(asyncio.create_task(lead(locks)))
+            tasks.append(asyncio.create_task(share(locks)))
+            await asyncio.sleep(10)
+        await asyncio.sleep(120)
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+        return scrape()
+    finally:
+        provider.shutdown()
+
+
+def scrape() -> list[Sample]:
+    families = text_string_to_metric_families(generate_latest().decode())
     return [sample for family in families for sample in family.samples if "aiodlock" in sample.name]
 
 
@@ -135,5 +177,9 @@ async def test_guide_matches_the_exporter_and_its_alerts_fire(
         ([*[1] * 20, None, *[1] * 20], {minute: set() for minute in range(15, 40)}),
     ]
     cases = [build_rule_test(samples, counts, firing) for counts, firing in scenarios]
+    healthy = await scrape_healthy_deployment(make_client)
+    names = {sample.labels["aiodlock_lock_name"] for sample in healthy}
+    assert names >= {"every", "cron", "leader", "bots", "bots:a"}
+    cases.append(build_rule_test(healthy, range(30), {5: set(), 20: set()}))
     tests.write_text(json.dumps({"rule_files": [str(rules)], "tests": cases}))
     run_promtool("test", "rules", tests)

@@ -301,7 +301,7 @@ async def test_job_continues_after_lease_loss(
     assert [type(end).__name__ for end in ends] == ["CancelledError", "LeaseLostError"]
     warnings = [record for record in caplog.records if record.levelno >= logging.WARNING]
     assert len(warnings) == 2
-    assert all(r.getMessage().startswith("Job 'n' was interrupted: ") for r in warnings)
+    assert all(r.getMessage().startswith("Lost the lease on 'n': ") for r in warnings)
 
 
 async def test_job_resumes_after_a_long_outage(

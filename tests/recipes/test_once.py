@@ -290,7 +290,7 @@ async def test_empty_or_masked_name_field_is_rejected(locks: LockClient, key: ob
         pytest.fail("the function ran")
 
     with pytest.raises((TypeError, ValueError), match=r"\{key\} .* unrelated calls"):
-        await locks.once("order:{key}", result_ttl=60)(order)(key)
+        await locks.once("order:{key!s}", result_ttl=60)(order)(key)
 
 
 async def test_different_arguments_get_different_results(locks: LockClient) -> None:

@@ -46,8 +46,8 @@ _POOL_OPTION_PREFIXES: Final = (
 )
 
 # aiodlock depends on these undocumented parts of redis-py, which a minor release could remove.
-# Others are optional: `Connection._writer` (see connection/transport.py), those in
-# `reconnect_pool`, and `SSLConnection.ssl_context`, which is used to reload TLS files.
+# Others are optional: `Connection._writer` (see connection/transport.py), and
+# `SSLConnection.ssl_context`, which is used to reload TLS files.
 INTERNALS: Final = (
     "redis.asyncio.connection:BaseParser.parse_error",
     "redis.asyncio:Redis.parse_response",
@@ -139,21 +139,6 @@ async def get_connection(pool: ConnectionPool) -> Connection:
     """Take a connection from `pool` and connect it. The caller must release it to the pool."""
     connection: Connection = await pool.get_connection(*_GET_CONNECTION_ARGS)  # type: ignore[no-untyped-call]
     return connection
-
-
-async def reconnect_pool(pool: ConnectionPool) -> None:
-    """Make every connection in `pool` reconnect on its next use, without interrupting a command.
-
-    Does nothing before redis-py 7.2. Older versions either cannot mark a connection that is in use,
-    or never clear the mark, so the connection would reconnect after every command.
-    """
-    if not hasattr(Connection, "reset_should_reconnect"):
-        return
-    await pool.update_active_connections_for_reconnect()  # type: ignore[no-untyped-call]
-    # This loop never yields, so no other task can take a connection that is about to be closed.
-    # `pool.disconnect(inuse_connections=False)` would yield.
-    for connection in list(getattr(pool, "_available_connections", ())):
-        await connection.disconnect(nowait=True)
 
 
 def remove_pool_options(options: Mapping[str, Any]) -> dict[str, Any]:

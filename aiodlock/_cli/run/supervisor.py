@@ -22,6 +22,7 @@ from aiodlock._cli.errors import CommandError, ExitCode
 from aiodlock._cli.options import HOLDERS_ENV_VAR, check_not_held_by_parent_run, log
 from aiodlock._cli.run.process import ChildProcess, spawn_child
 from aiodlock._cli.run.signals import FATAL_SIGNALS, SignalHandler
+from aiodlock._core.backend import describe_pause
 from aiodlock._core.errors import describe_failure
 from aiodlock._core.lease import get_controller
 from aiodlock._recipes.work import JobFunction
@@ -216,7 +217,7 @@ async def _stop_child(
         remaining = min(_LOST_GRACE_S, grace)
     log.error(
         "%s; sending SIGTERM to the command, then SIGKILL in %.1f s",
-        _describe_stop_reason(lease, lost_task),
+        _describe_stop_reason(lease, lost_task, grace),
         remaining,
     )
     child.terminate()
@@ -234,13 +235,19 @@ async def _wait_for_exit_or_loss(
     await asyncio.wait(futures, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
 
 
-def _describe_stop_reason(lease: Lease, lost_task: asyncio.Task[LostReason | None]) -> str:
+def _describe_stop_reason(
+    lease: Lease, lost_task: asyncio.Task[LostReason | None], grace: float
+) -> str:
     controller = get_controller(lease)
     reason = lost_task.result() if lost_task.done() else None
     if reason is not None:
         return str(controller.make_lost_error(reason))
-    if controller.should_keep_extending():
-        explanation = f"it could not be extended{describe_failure(controller.failures.error)}"
-    else:
+    if not controller.should_keep_extending():
         explanation = "of the --max-hold limit"
+    elif controller.failures.error is not None:
+        explanation = f"it could not be extended{describe_failure(controller.failures.error)}"
+    elif pause := describe_pause(controller.deadline - grace):
+        explanation = pause
+    else:
+        explanation = "no extension was confirmed in time"
     return f"the lease on {lease.name!r} expires in {lease.remaining:.1f} s because {explanation}"

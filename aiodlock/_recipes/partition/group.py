@@ -29,12 +29,12 @@ class PartitionGroup:
     ) -> None:
         self._get_or_create_runtime = get_runtime
         self.name = validate_stable_name(name)
-        self.join_lock = Lock(get_runtime, name, options, _MEMBERSHIP_POLICY)
+        self.join_lock = Lock(get_runtime, self.name, options, _MEMBERSHIP_POLICY)
         self._standby_options = options._replace(wait_timeout=None, is_standby=True)
-        self.rejoin_lock = Lock(get_runtime, name, self._standby_options, _MEMBERSHIP_POLICY)
+        self.rejoin_lock = Lock(get_runtime, self.name, self._standby_options, _MEMBERSHIP_POLICY)
         # The name "<group>:" cannot collide with an item's lock, which is named "<group>:<item>",
         # because item names are never empty.
-        self.change_signal = Lock(get_runtime, f"{name}:", options, READ_POLICY)
+        self.change_signal = Lock(get_runtime, f"{self.name}:", options, READ_POLICY)
 
     async def inspect_members(self) -> LockSnapshot:
         return await get_inspector(self.join_lock).fetch_snapshot()
@@ -46,8 +46,8 @@ class PartitionGroup:
 
     def make_item_lock(self, name: str) -> Lock:
         """Return the lock for one item."""
-        validate_name(name)
-        lock_name = validate_stable_name(":".join((self.name, name)))
+        item = validate_name(name)
+        lock_name = validate_stable_name(f"{self.name}:{item}")
         return Lock(self._get_or_create_runtime, lock_name, self._standby_options)
 
     def make_item_locks(self, items: object) -> dict[str, Lock]:
@@ -90,6 +90,7 @@ def is_member(record: HolderRecord) -> bool:
 class _MembershipPolicy(LockPolicy):
     """The policy for a read lock whose owner token identifies its holder as a member."""
 
+    kind = "read"
     token_suffix = tokens.READ_SUFFIX
 
     def create_acquisition(self, name: str, holder: str, number: int) -> Acquisition:

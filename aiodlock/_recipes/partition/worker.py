@@ -18,7 +18,7 @@ from ..._core.errors import LeaseLostError, LockError
 from ..._core.lease import Lease, get_controller
 from ..._core.lock import Lock
 from ..._core.options import Backoff
-from ..work import FailureBackoff, log_lease_lost, run_work
+from ..work import FailureBackoff, run_work
 
 _log = logging.getLogger("aiodlock")
 
@@ -65,8 +65,8 @@ class ItemWorker:
                         # Keep the lease until the retry. A cooldown would outlast the release, and
                         # so prevent another member from taking over the item.
                         await asyncio.sleep(retry_delay or 0)
-        except LeaseLostError as lost_error:
-            log_lease_lost(lost_error)
+        except LeaseLostError:
+            pass  # The lease's controller has reported the loss.
 
     async def _try_acquire(self) -> Lease | None:
         self.lease = None

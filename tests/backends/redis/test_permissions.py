@@ -93,6 +93,11 @@ async def exercise_shared_locks(locks: LockClient, other_locks: LockClient) -> N
         assert await permit.release() is False
 
 
+def list_other_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the warnings, except those about the leases that the exercises break on purpose."""
+    return [text for text in traffic.logged_warnings(caplog) if "a forced release" not in text]
+
+
 async def start_waiter(lock: Lock) -> asyncio.Task[Lease]:
     """Start a task that waits for `lock`, and return once `inspect()` reports it."""
 
@@ -112,7 +117,7 @@ async def test_minimal_permissions_allow_every_operation(
     async with open_acl_client(server, *MINIMAL_PERMISSIONS) as restricted:
         await exercise_lock(restricted, locks)
         await exercise_shared_locks(restricted, locks)
-    assert traffic.logged_warnings(caplog) == []
+    assert list_other_warnings(caplog) == []
 
 
 @pytest.mark.parametrize(
@@ -155,10 +160,10 @@ async def test_user_without_pubsub_permission_polls_and_warns_once(
     async with open_acl_client(server, *least_permissions_without(missing)) as restricted:
         for _ in range(2):
             await exercise_lock(restricted, locks, retry=Backoff())
-        await wait_until(lambda: traffic.logged_warnings(caplog))
-    assert len(traffic.logged_warnings(caplog)) == 1, traffic.logged_warnings(caplog)
+        await wait_until(lambda: list_other_warnings(caplog))
+    assert len(list_other_warnings(caplog)) == 1, list_other_warnings(caplog)
     word = "channel" if missing.startswith("&") else rf"{missing[1:]}"
-    assert re.search(denial_pattern(word), traffic.logged_warnings(caplog)[0])
+    assert re.search(denial_pattern(word), list_other_warnings(caplog)[0])
 
 
 @pytest.mark.parametrize("missing", PUBSUB_PERMISSIONS)
@@ -241,8 +246,8 @@ async def test_permission_revoked_while_holding_is_reported_on_release(
         lease = await locks.lock("a").acquire()
         async with locks.lock("b") as scoped:
             await execute_command(server, "ACL", "SETUSER", user.name, "-del")
-        assert len(traffic.logged_warnings(caplog)) == 1
-        assert re.search(denial_pattern("del"), traffic.logged_warnings(caplog)[0])
+        assert len(list_other_warnings(caplog)) == 1
+        assert re.search(denial_pattern("del"), list_other_warnings(caplog)[0])
         with pytest.raises(PermissionDeniedError, match=denial_pattern("del")):
             await lease.release()
         for key in ("aiodlock:{a}", "aiodlock:{b}"):
