@@ -103,7 +103,7 @@ def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
             For example, if the parameter is an `int`, `042` and `42` refer to the same lock.
         wait_timeout: The maximum time to wait for the lock in seconds. It must be finite and at
             least 0. A crashed waiter can use up about 1 s of it, or more if that waiter had waited
-            long or was very busy.
+            long, was very busy or was in a long queue.
         scope: When to release the lock. With `"request"`, the lock is held until the response, its
             background tasks and every dependency with `yield` have finished, so it covers a commit
             in such a dependency. If the lease is lost during streaming, the response is aborted.

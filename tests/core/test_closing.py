@@ -972,11 +972,15 @@ async def test_close_under_heavy_contention_leaks_no_tasks(
 async def test_cleanup_after_a_timeout_delays_only_the_close(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """Leaving the queue takes a second. `aclose()` waits for that, but the caller does not."""
+    """The last attempt gets no reply in time, and the release that follows takes a second.
+
+    `aclose()` waits for that, but the caller does not.
+    """
     name, locks = ScriptDriver(redis, "n"), make_client(proxy.url)
     await warm_up(locks)
     await name.expect_granted(TOKEN_A)
     late = proxy.delay_requests(1.0, traffic.original_script_sha("release"))
+    asyncio.get_running_loop().call_later(0.09, proxy.delay_replies, 0.2)
     with traffic.Stopwatch() as stopwatch, pytest.raises(LockTimeoutError):
         await locks.lock("n").acquire(wait_timeout=0.1)
     assert stopwatch.elapsed_s < 0.9

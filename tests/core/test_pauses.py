@@ -65,6 +65,16 @@ async def test_outage_that_outlasts_a_pause_is_reported_as_an_outage(
     assert PAUSED not in str(error)
 
 
+@pytest.mark.parametrize("paused_at", [3, 7, 9])
+async def test_pause_does_not_hide_an_outage_that_began_earlier(
+    make_client: MakeClient, proxy: ChaosProxy, virtual_loop: VirtualLoop, paused_at: float
+) -> None:
+    proxy.black_hole()
+    virtual_loop.call_later(paused_at, virtual_loop.block, 8)
+    with pytest.raises(ServerUnreachableError, match="server unavailable"):
+        await make_client(proxy.url).lock("a").acquire(wait_timeout=10)
+
+
 @pytest.mark.parametrize("is_paused", [True, False])
 @pytest.mark.parametrize("operation", ["extend", "release", "downgrade", "inspect"])
 async def test_other_calls_report_a_pause_only_if_there_was_one(

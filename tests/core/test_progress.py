@@ -79,7 +79,7 @@ async def count_polls(proxy: ChaosProxy, seconds: float, script: str = "acquire"
 
 @pytest.fixture
 def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    limits = AcquireLimits(100, MAX_WAITERS, waiter_budget=BUDGET, short_ttl_waiters=5)
+    limits = AcquireLimits(100, MAX_WAITERS, waiter_budget=BUDGET)
     monkeypatch.setattr(RedisBackend, "acquire_limits", limits)
 
 
@@ -217,6 +217,50 @@ async def test_first_task_for_each_lock_of_a_batch_gets_the_full_waiter_ttl(
         await lease.release()
 
 
+async def test_shipped_budget_is_whole_again_after_each_batch(
+    locks: LockClient, make_client: MakeClient
+) -> None:
+    """The crowd for one lock takes more slots than it is charged for."""
+    client = make_client()
+
+    async def fill(tasks_per_lock: dict[str, int]) -> list[int]:
+        names = [name for name, count in tasks_per_lock.items() for _ in range(count)]
+        async with running(use(client.lock(name)) for name in names):
+            waiters = await count_waiters(locks, tasks_per_lock)
+        assert not any(await count_waiters(locks, tasks_per_lock))
+        return waiters
+
+    async with locks.multi_lock("a", "b", "c"):
+        for _ in range(2):
+            assert await fill({"a": 200, "b": 100, "c": 100}) == [200, 76, 38]
+
+
+async def test_extra_slots_end_when_the_lock_is_busy_again(
+    locks: LockClient, make_client: MakeClient, proxy: ChaosProxy
+) -> None:
+    """Free at first, the read lock earns slots. Behind a writer, they would all have to poll."""
+    client = await warm_up(make_client(proxy.url))
+    await use(client.read_lock("free"))
+    names = [f"busy:{number}" for number in range(100)]
+
+    async def read() -> None:
+        with contextlib.suppress(LockTimeoutError):
+            await use(client.read_lock("free", wait_timeout=0.3))
+        await use(client.read_lock("free"))
+
+    async with locks.multi_lock(*names), running(use(client.lock(name)) for name in names * 5):
+        proxy.delay_replies(0.01)
+        async with running(read() for _ in range(150)):
+            await asyncio.sleep(0.025)
+            async with locks.write_lock("free"):
+                early_waiters = (await locks.write_lock("free").inspect()).waiters
+                await asyncio.sleep(1)
+                late_waiters = (await locks.write_lock("free").inspect()).waiters
+        proxy.heal()
+    assert early_waiters > 10
+    assert late_waiters == 2
+
+
 # Crashed and slow waiters.
 
 
@@ -263,13 +307,15 @@ async def test_short_entries_cost_at_most_six_polls(
         assert await count_polls(proxy, 18) <= 10
 
 
-@pytest.mark.usefixtures("low_limits")
 async def test_busy_client_does_not_use_short_entries(
     locks: LockClient, make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    client = make_client(proxy.url)
-    async with locks.lock("a"), running(use(client.lock("a")) for _ in range(6)):
-        assert await count_polls(proxy, 1.7) == 0
+    """Only the first task cannot know that the others will follow, so it polls once more."""
+    client = await warm_up(make_client(proxy.url))
+    await ensure_subscribed(client)
+    names = [f"account:{number}" for number in range(100)]
+    async with locks.multi_lock(*names), running(use(client.lock(name)) for name in names):
+        assert await count_polls(proxy, 1.7) == 1
 
 
 async def test_slow_backoff_is_respected_and_keeps_its_place(
@@ -449,6 +495,33 @@ async def test_messages_that_come_and_go_are_reported_once_per_minute(
         for _ in range(3):
             await hand_off()
         assert count_warnings(caplog) == expected_count
+
+
+async def test_occasional_lost_messages_are_not_reported(
+    locks: LockClient, make_client: MakeClient, proxy: ChaosProxy, caplog: pytest.LogCaptureFixture
+) -> None:
+    client = make_client(proxy.url)
+    for is_lost in (True, False, True):
+        if is_lost:
+            proxy.drop_messages(1)
+        async with asyncio.TaskGroup() as tasks, locks.lock("a"):
+            tasks.create_task(use(client.lock("a")))
+            await asyncio.sleep(1.5)
+    assert count_warnings(caplog) == 0
+
+
+async def test_hand_off_to_a_backoff_waiter_is_not_a_lost_message(
+    locks: LockClient, make_client: MakeClient, proxy: ChaosProxy
+) -> None:
+    """Such a waiter expects no message, so it must not make the client's other waiters poll."""
+    client = make_client(proxy.url)
+    await ensure_subscribed(client)
+    proxy.drop_messages()
+    async with asyncio.TaskGroup() as tasks, locks.lock("a"):
+        tasks.create_task(use(client.lock("a", retry=Backoff())))
+        await asyncio.sleep(0.1)
+    async with locks.lock("a"), running([use(client.lock("a"))]):
+        assert await count_polls(proxy, 0.25) == 0
 
 
 async def test_one_lost_message_does_not_make_waiters_poll_forever(

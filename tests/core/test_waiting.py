@@ -152,7 +152,7 @@ async def test_wait_timeout_is_honored_during_an_outage(
             expected = ServerUnreachableError if kind == "refusing" else LockTimeoutError
             with pytest.raises(expected) as caught:
                 await held
-    assert 0.5 <= round(held_for.elapsed_s, 3) <= 0.5 + LAST_ATTEMPT_S
+    assert 0.5 <= round(held_for.elapsed_s, 3) <= 0.5 + LAST_ATTEMPT_S + 0.006
     assert kind == "refusing" or "held by another library" in str(caught.value)
     for locks in (new, connected, polling, single):
         await locks.aclose()  # Waits for the background cleanup.
@@ -167,10 +167,10 @@ async def test_wait_timeout_is_honored_during_an_outage(
 async def assert_unreachable(lock: Lock, wait_timeout: float, up_to: float | None = None) -> None:
     """Assert that `ServerUnreachableError` is raised after `wait_timeout` and by `up_to` seconds.
 
-    By default, `up_to` is `wait_timeout` plus the time for the last attempt, plus the 5 ms by which
-    the connection may round a timeout.
+    By default, `up_to` is `wait_timeout` plus the time for the last attempt, plus 1 ms for three
+    round trips, plus the 5 ms by which the connection may round a timeout.
     """
-    latest = wait_timeout + LAST_ATTEMPT_S + 0.005 if up_to is None else up_to
+    latest = wait_timeout + LAST_ATTEMPT_S + 0.006 if up_to is None else up_to
     with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachableError) as caught:
         await lock.try_acquire(wait_timeout=wait_timeout)
     assert wait_timeout <= round(watch.elapsed_s, 3) <= round(latest, 3)
@@ -212,6 +212,38 @@ async def test_try_acquire_is_one_request_that_does_not_queue(
 
 
 # The end of a wait.
+
+
+@pytest.mark.parametrize("round_trip_s", [0.03, 0.15])
+async def test_wait_ends_soon_after_its_timeout_if_a_distant_server_stops(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis, round_trip_s: float
+) -> None:
+    locks = await warm_up(make_client(proxy.url))
+    await set_foreign_lock(redis)
+    proxy.delay_replies(round_trip_s)
+    asyncio.get_running_loop().call_later(0.9, proxy.black_hole)
+    with traffic.Stopwatch() as watch, pytest.raises(LockTimeoutError):
+        await locks.lock("a").acquire(wait_timeout=1)
+    assert watch.elapsed_s == pytest.approx(1 + LAST_ATTEMPT_S + 3 * round_trip_s, abs=0.006)
+
+
+@pytest.mark.parametrize("is_granted", [False, True])
+async def test_waiter_leaves_nothing_behind_if_its_last_reply_is_lost(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis, is_granted: bool
+) -> None:
+    locks = await warm_up(make_client(proxy.url))
+    await set_foreign_lock(redis)
+    trying = asyncio.create_task(locks.lock("a").acquire(wait_timeout=0.25))
+    await asyncio.sleep(0.2)
+    if is_granted:
+        await redis.delete(key_for("a"))
+    fault = traffic.drop_script_replies(proxy, "acquire")
+    with pytest.raises((LockTimeoutError, ServerUnreachableError)):
+        await trying
+    await asyncio.sleep(0.1)
+    assert fault.hits == 1
+    expected = [] if is_granted else [key_for("a")]
+    assert await leftover_keys(redis, ignore_tombstones=True) == expected
 
 
 async def test_last_attempt_waits_100_ms_for_its_reply(server: LockServer, redis: Redis) -> None:
@@ -414,9 +446,7 @@ async def test_polling_waiter_follows_its_backoff_schedule(
                 await locks.lock(name, ttl=ttl, retry=retry).acquire(wait_timeout=wait_timeout)
             await locks.aclose()
         assert log["SUBSCRIBE"] == 0
-        polls = [at for at, command in log.entries if command == "EVALSHA"][
-            :-1
-        ]  # The last request is the cleanup.
+        polls = [at for at, command in log.entries if command == "EVALSHA"]
         pauses = [after - before for before, after in itertools.pairwise(polls)]
         assert pauses == [approx_s(pause) for pause in expected]
 

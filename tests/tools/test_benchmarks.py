@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-from benchmarks import failover, polling, progress
+from benchmarks import failover, overload, polling, progress
 from benchmarks.failover_worker import GRACE
 from benchmarks.harness import metrics
 from benchmarks.harness.environment import ROOT
@@ -114,6 +114,7 @@ def test_scaling_criteria_are_reported_as_met_or_missed() -> None:
     ("page", "data", "update_page"),
     [
         ("benchmarks.md", "results.json", markdown.update_page),
+        ("benchmarks.md", "overload.json", overload.update_page),
         ("benchmarks.md", "polling.json", polling.update_page),
         ("benchmarks.md", "progress.json", progress.update_page),
         ("operations/scaling.md", "scaling.json", tables.update_page),

@@ -21,7 +21,6 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from ..._core import clock
-from ..._core.acquire import LAST_ATTEMPT_TIMEOUT_S
 from ..._core.backend import (
     AcquireLimits,
     Acquisition,
@@ -198,7 +197,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             # and has not failed since, return that result instead of reporting an outage.
             if (
                 local_waiters.last_refusal
-                and timeout <= LAST_ATTEMPT_TIMEOUT_S
+                and timeout < self._request_timeout
                 and requested_at < local_waiters.refused_at + _MAX_REFUSAL_AGE_S
             ):
                 return local_waiters.last_refusal._replace(queue_position=-1)

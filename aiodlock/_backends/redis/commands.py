@@ -70,11 +70,13 @@ class AcquisitionState:
             requests start with these arguments.
         pending_connection_ids: The IDs of the connections that have an unanswered acquire request.
             A release sent on another connection can reach the server before that request does.
+        was_queued: Whether any request has asked to join the lock's queue.
         release_count: The number of release requests sent so far.
         lease: The granted lease and its current deadline, until the lease ends. Set only with the
             `failover_grace` option.
     """
 
+    was_queued = False
     release_count = 0
     lease: Granted | None = None
 
@@ -172,9 +174,11 @@ class AcquireCall(ScriptCall):
             state.packed_args + _pack_ttls(ttl_ms, waiter_ttl_ms) + context.packed_channel_prefix
         )
         # Hedging resends a slow request on a second connection, so requests can arrive out of
-        # order. A waiter's requests must arrive in order, so allow hedging only if the caller does
-        # not join the lock's queue (`waiter_ttl_ms` is 0).
-        self.can_hedge = waiter_ttl_ms == 0
+        # order. A waiter's requests must arrive in order, so allow hedging only if the caller has
+        # never joined the lock's queue.
+        if waiter_ttl_ms > 0:
+            state.was_queued = True
+        self.can_hedge = not state.was_queued
         self.can_reconnect = not acquisition.was_sent
         self.sent_at = 0.0
         self._ttl_ms = ttl_ms

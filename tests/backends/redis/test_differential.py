@@ -62,6 +62,15 @@ pytestmark = pytest.mark.deep
 # Situations that random sequences rarely reach.
 DEAD_WAITER_PREFIX: Final = f"{CLIENT_2}:"
 HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
+    # A last attempt leaves the queue, while the lock is held and while it is free.
+    [Acquire(0, TOKEN_A), Acquire(0, TOKEN_B), Acquire(0, TOKEN_B, alive_ms=0), Inspect(0)],
+    [
+        Acquire(0, TOKEN_A),
+        Acquire(0, TOKEN_B),
+        Acquire(0, TOKEN_C),
+        DeleteKey(0, "lock"),
+        Acquire(0, TOKEN_C, alive_ms=0),
+    ],
     # With 51 dead waiters, a release leaves the lock free and a poll is told to retry.
     [
         Acquire(0, TOKEN_A),

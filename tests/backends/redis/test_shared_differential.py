@@ -276,6 +276,12 @@ HANDWRITTEN_SEQUENCES: Final[dict[str, list[list[Step]]]] = {
         [*acquires(W1, R1, R2), TogglePublish(0, True), DeleteKey(0, "lock"), Acquire(0, R2)],
         [*acquires(W1, R1), Acquire(0, R2, 30_000, 150), Release(0, W1), Inspect(0)],
     ],
+    "last attempts": [
+        [*acquires(R1, W1, R2, R3, W2), Acquire(0, W1, alive_ms=0), Inspect(0)],
+        [*acquires(W1, R1, R2), Acquire(0, R2, alive_ms=0), Inspect(0)],
+        [*acquires(R1, W1), *MANY_READER_ACQUIRES, Acquire(0, W1, alive_ms=0), Inspect(0)],
+        [*acquires(W1, R1, W2), DeleteKey(0, "lock"), Acquire(0, W2, alive_ms=0), Inspect(0)],
+    ],
     "downgrades": [
         [*acquires(W1, R1, R2, W2), Release(0, W1, b"r"), Inspect(0), Release(0, W1)],
         [Acquire(0, W1), Release(0, W1, b"r"), *acquires(R1, W2), Extend(0, W1, 60_000)],

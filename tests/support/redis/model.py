@@ -182,10 +182,18 @@ class RedisModel:
             else:
                 value = state.hand_off(head, head_remaining_ms)
                 state.notify(channel_prefix, head)
+        return self._refuse(state, token, value, waiter_ttl_ms, is_queued=is_queued)
+
+    def _refuse(
+        self, state: _LockKeys, token: bytes, value: bytes, waiter_ttl_ms: int, *, is_queued: bool
+    ) -> Reply:
         if waiter_ttl_ms:
             state.enqueue(token, is_queued=is_queued)
         state.extend_alive_ttl(SIDE_KEY_TTL_MS)
-        return state.refusal_reply(token, value)
+        refusal = state.refusal_reply(token, value)
+        if is_queued and not waiter_ttl_ms:
+            state.remove_waiter(token)
+        return refusal
 
     def _extend(self, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
         ttl_ms, values = int(args[0]), args[1:]

@@ -72,10 +72,14 @@ class SharedRedisModel(RedisModel):
             state.wake_newest_if_truncated(channel_prefix)
             return [1, admitted[token], ttl_ms, 0]
         if waiter_ttl_ms:
-            if not is_queued:
-                state.refresh_waiter(token, waiter_ttl_ms)
-            state.enqueue(token, is_queued=is_queued)
-        return state.shared_refusal_reply(token)
+            state.join_queue(token, waiter_ttl_ms, is_queued=is_queued)
+        refusal = state.shared_refusal_reply(token)
+        if is_queued and not waiter_ttl_ms:
+            state.remove_waiter(token)
+            admitted |= state.admit_waiters(channel_prefix, own_client_id=None, own_ttl_ms=ttl_ms)
+            state.cache_strictest(has_admitted=bool(admitted))
+            state.wake_newest_if_truncated(channel_prefix)
+        return refusal
 
     def _shared_release(self, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
         token, mode, channel_prefix, client_id = args
@@ -409,6 +413,11 @@ class _SharedLockKeys(_LockKeys):
             return newest
         self.wake_newest(channel_prefix)
         return None
+
+    def join_queue(self, token: bytes, waiter_ttl_ms: int, *, is_queued: bool) -> None:
+        if not is_queued:
+            self.refresh_waiter(token, waiter_ttl_ms)
+        self.enqueue(token, is_queued=is_queued)
 
     def refresh_waiter(self, token: bytes, waiter_ttl_ms: int) -> None:
         assert waiter_ttl_ms <= MAX_WAITER_TTL_MS

@@ -16,7 +16,8 @@
 
 -- Acquire the lock. If it is not available, join its queue or refresh the caller's queue entry.
 --
--- _waiter_ttl_ms  The TTL of the caller's queue entry. If 0, the caller does not join the queue.
+-- _waiter_ttl_ms  The TTL of the caller's queue entry. If 0, the caller is not in the queue
+--                 afterward. A waiter's last attempt thus leaves the queue if it is refused.
 -- _mode           NULL for a normal acquisition. 'result' for a `once` call, which needs the lock
 --                 only if no result is cached. Any other value is a ticket from Lease.hand_over(),
 --                 which lets the caller take over the lock from its previous holder.
@@ -42,7 +43,7 @@
 --   3. The notifications that were sent to waiters.
 --   4. The number of seconds left on the blocking lease.
 --   5. The caller's position in the queue (see aiodlock_v1_queue_position), or -1 if not queued.
---   6. The number of waiters.
+--   6. The number of waiters, including a caller that has just left the queue.
 --   7. Whether the blocking lease has expired, but is still protected by Lease.guard().
 CREATE OR REPLACE FUNCTION aiodlock_v1_acquire(
   _row aiodlock_lease, _token text, _holder_slot text, _ttl_ms int8, _waiter_ttl_ms int8,
@@ -142,6 +143,15 @@ BEGIN
   END IF;
   _head := aiodlock_v1_first_live_waiter(_row.name);
   SELECT * INTO _row FROM aiodlock_lease WHERE name = _row.name AND holder_slot = '';
+  IF _waiter_ttl_ms = 0 THEN
+    PERFORM aiodlock_v1_remove_waiters(_row.name, _token);
+    -- The caller may have blocked others, as a writer blocks the readers behind it. If only a guard
+    -- blocks the lock, the next waiter must take over the frequent polling that is described below.
+    IF _head.token = _token AND _row.expires_at <= clock_timestamp() THEN
+      _notified := _notified
+        || aiodlock_v1_admit_waiters(_row.name, _first_to_expire.expires_at <= clock_timestamp());
+    END IF;
+  END IF;
   RETURN json_build_array(
     'refused', left(_first_to_expire.value, 1024), _notified,
     -- Report how many seconds are left on the lease. An expired lease still blocks the lock if its

@@ -2,6 +2,10 @@
 -- or keep the caller's existing queue entry from expiring. The client can safely send the same
 -- request again, for example after a lost reply.
 --
+-- A waiter's last attempt has a `waiter_ttl_str` of 0, and leaves the queue if it is refused. If
+-- that took a second request, the lock could be handed off to the waiter in between. The reply
+-- describes the queue as it was before the caller left.
+--
 -- KEYS:
 --   lock_key        string: "<owner token>/<fencing token>"
 --   counter_key     string: the fencing counter of the lock's hash slot; see fencing_counter.lua
@@ -13,7 +17,7 @@
 -- ARGV:
 --   token           owner token: "<label>:<client ID>:<number>"
 --   ttl_str         lock TTL in ms
---   waiter_ttl_str  TTL of the caller's queue entry in ms, or 0 to not join the queue
+--   waiter_ttl_str  TTL of the caller's queue entry in ms, or 0 to not be in the queue afterward
 --   channel_prefix  as described in publish.lua
 --
 -- Returns:
@@ -159,10 +163,14 @@ if waiter_ttl_ms > 0 then
 end
 extend_ttl(alive_key, QUEUE_TTL_MS)
 
-return {
+local refusal = {
   0,
   truncate(value),
   redis.call('PTTL', lock_key),
   redis.call('ZRANK', queue_key, token) or -1,
   redis.call('ZCARD', queue_key),
 }
+if queue_score and waiter_ttl_ms == 0 then
+  dequeue(token)
+end
+return refusal

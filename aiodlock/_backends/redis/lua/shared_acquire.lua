@@ -160,10 +160,18 @@ if not is_truncated then
     holder_remaining_ms = holder_expires_at_ms - now_ms
   end
 end
-return {
+local refusal = {
   0,
   holder_value,
   holder_remaining_ms,
   redis.call('ZRANK', queue_key, token) or -1,
   redis.call('ZCARD', queue_key),
 }
+if queue_score and waiter_ttl_ms == 0 then
+  -- The caller gives up. It may have blocked others, as a writer blocks the readers behind it.
+  dequeue(token)
+  admit_waiters()
+  commit_grants()
+  wake_newest_if_truncated()
+end
+return refusal

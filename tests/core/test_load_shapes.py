@@ -1,0 +1,219 @@
+"""One table of the shapes of load, because a limit that helps one shape can hurt another.
+
+Every row runs on the virtual clock, with a network delay and the limits that aiodlock ships with.
+Requests take no CPU time there, so a row also limits their number. Check each change to waiting
+against the whole table, including the slow rows (`-m ""`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+import pytest
+
+from aiodlock import Backoff, Lock, LockClient, LockTimeoutError
+from aiodlock.testing import LockServer
+from tests.conftest import MakeClient
+from tests.support.holders import ensure_subscribed, warm_up
+from tests.support.proxy import ChaosProxy
+
+
+@dataclass(frozen=True)
+class Shape:
+    """Tasks that each acquire a lock, hold it, and start again, also after a timeout.
+
+    Attributes:
+        min_share: The least share of the ideal throughput. Ideally, each of `capacity` holders is
+            replaced after two round trips: one to release, and one to acquire. A share can exceed
+            1, because these overlap if the next holder polls early or belongs to the same client.
+        max_requests: The most requests per acquisition, counting those of every wait.
+        make_lock: Takes the client and the number of the task.
+        ramp_up_s: The tasks start evenly over this time.
+        warm_up_s: When the measurement starts, counted from the end of the ramp-up.
+        backlog: The number of other locks, for each of which five tasks of a client wait in vain.
+        kills_waiter: Whether the last client stops responding when the measurement starts.
+    """
+
+    clients: int
+    tasks_per_client: int
+    min_share: float
+    max_requests: float
+    make_lock: Callable[[LockClient, int], Lock] = lambda client, _: client.lock("a")
+    capacity: int = 1
+    hold_s: float = 0.01
+    round_trip_s: float = 0.01
+    ramp_up_s: float = 0.0
+    warm_up_s: float = 0.5
+    window_s: float = 2.0
+    backlog: int = 0
+    kills_waiter: bool = False
+
+
+def with_timeout(method: str, **options: Any) -> Callable[[LockClient, int], Lock]:
+    return lambda client, _: getattr(client, method)("a", wait_timeout=1, **options)
+
+
+def read_or_write(client: LockClient, number: int) -> Lock:
+    """Give each of 20 locks a writer and then nine readers, which is five holders on average."""
+    turn, account = divmod(number, 20)
+    if turn % 10 == 0:
+        return client.write_lock(f"account:{account}")
+    return client.read_lock(f"account:{account}")
+
+
+# About 150 waits per second end in a timeout, while the lock can serve 9.
+OVERLOAD = Shape(
+    clients=3,
+    tasks_per_client=50,
+    min_share=0.95,
+    max_requests=32,
+    make_lock=with_timeout("lock"),
+    hold_s=0.05,
+    round_trip_s=0.03,
+    ramp_up_s=1,
+)
+QUICK_SHAPES = {
+    "short queue": Shape(clients=4, tasks_per_client=1, min_share=0.95, max_requests=3.1),
+    "killed waiter": Shape(
+        clients=6,
+        tasks_per_client=1,
+        min_share=0.7,
+        max_requests=3.3,
+        window_s=4,
+        kills_waiter=True,
+    ),
+    "overload": OVERLOAD,
+}
+SLOW_SHAPES = {
+    "long queue": Shape(
+        clients=10, tasks_per_client=10, min_share=0.95, max_requests=4.2, warm_up_s=4, window_s=3
+    ),
+    "batch": Shape(
+        clients=1,
+        tasks_per_client=2000,
+        min_share=0.95,
+        max_requests=4.5,
+        make_lock=lambda client, number: client.lock(f"account:{number % 50}"),
+        capacity=50,
+        hold_s=0.5,
+        window_s=4.16,
+    ),
+    "batch of readers behind writers": Shape(
+        clients=1,
+        tasks_per_client=1000,
+        min_share=0.95,
+        max_requests=3.2,
+        make_lock=read_or_write,
+        capacity=100,
+        hold_s=0.2,
+    ),
+    "free read lock beside a backlog": Shape(
+        clients=1,
+        tasks_per_client=30,
+        min_share=0.95,
+        max_requests=2.5,
+        make_lock=lambda client, _: client.read_lock("a"),
+        capacity=30,
+        ramp_up_s=0.03,
+        window_s=0.3,
+        backlog=100,
+    ),
+    "overload, distant server": replace(OVERLOAD, round_trip_s=0.15, max_requests=70, window_s=4),
+    "overload, backoff": replace(
+        OVERLOAD, make_lock=with_timeout("lock", retry=Backoff()), max_requests=45
+    ),
+    "overload, write lock": replace(OVERLOAD, make_lock=with_timeout("write_lock")),
+    "overload, semaphore": replace(
+        OVERLOAD, make_lock=with_timeout("semaphore", permits=2), capacity=2, max_requests=16
+    ),
+}
+
+
+class Load:
+    """Runs the tasks of one shape, and counts their holds."""
+
+    def __init__(self, shape: Shape) -> None:
+        self._shape = shape
+        self.holds = 0
+        self.tasks: list[asyncio.Task[Any]] = []
+
+    def start(self, clients: list[LockClient]) -> None:
+        all_clients = clients * self._shape.tasks_per_client
+        for number, client in enumerate(all_clients):
+            delay_s = self._shape.ramp_up_s * number / len(all_clients)
+            lock = self._shape.make_lock(client, number)
+            self.tasks.append(asyncio.create_task(self._work(lock, delay_s)))
+
+    async def stop(self) -> None:
+        assert not any(task.done() for task in self.tasks)
+        for task in self.tasks:
+            task.cancel()
+        await asyncio.wait(self.tasks)
+
+    async def _work(self, lock: Lock, delay_s: float) -> None:
+        if delay_s:
+            await asyncio.sleep(delay_s)
+        while True:
+            with contextlib.suppress(LockTimeoutError):
+                async with lock:
+                    self.holds += 1
+                    await asyncio.sleep(self._shape.hold_s)
+
+
+async def wait_until_last_in_queue(locks: LockClient, client: LockClient) -> None:
+    """Return just after `client` has released the lock and has joined the queue again."""
+    runtime = client._get_or_create_runtime()
+    while not runtime.list_controllers():  # noqa: ASYNC110 - nothing signals this
+        await asyncio.sleep(0.001)
+    await asyncio.sleep(0.05)
+    assert (await locks.lock("a").inspect()).waiters
+    assert not runtime.list_controllers()
+
+
+@pytest.mark.virtual
+@pytest.mark.parametrize(
+    "name", [*QUICK_SHAPES, *(pytest.param(name, marks=pytest.mark.deep) for name in SLOW_SHAPES)]
+)
+async def test_lock_keeps_serving(
+    server: LockServer, locks: LockClient, make_client: MakeClient, name: str
+) -> None:
+    shape = (QUICK_SHAPES | SLOW_SHAPES)[name]
+    load = Load(shape)
+    async with contextlib.AsyncExitStack() as stack:
+        networks = []
+        clients = []
+        for _ in range(shape.clients):
+            network = await stack.enter_async_context(ChaosProxy(server.port))
+            client = await stack.enter_async_context(make_client(network.url))
+            await ensure_subscribed(await warm_up(client))
+            network.delay_requests(shape.round_trip_s / 2, n=None)
+            network.delay_replies(shape.round_trip_s / 2)
+            network.delay_messages(shape.round_trip_s / 2, n=None)
+            networks.append(network)
+            clients.append(client)
+        for number in range(shape.backlog):
+            await stack.enter_async_context(locks.lock(f"busy:{number}"))
+        for number in list(range(shape.backlog)) * 5:
+            load.tasks.append(asyncio.create_task(clients[0].lock(f"busy:{number}").acquire()))
+
+        load.start(clients)
+        await asyncio.sleep(shape.ramp_up_s + shape.warm_up_s)
+        if shape.kills_waiter:
+            await wait_until_last_in_queue(locks, clients[-1])
+            networks[-1].black_hole()
+        load.holds = 0
+        for network in networks:
+            network.requests.clear()
+        await asyncio.sleep(shape.window_s)
+        holds = load.holds
+        requests = sum(network.requests["EVALSHA"] for network in networks)
+        networks[-1].heal()
+        await load.stop()
+
+    ideal_holds = shape.capacity * shape.window_s / (shape.hold_s + 2 * shape.round_trip_s)
+    assert holds / ideal_holds >= shape.min_share
+    assert requests / holds <= shape.max_requests
