@@ -28,7 +28,7 @@ from celery import Celery
 from fastapi import FastAPI
 
 import aiodlock.sync
-from aiodlock import Lease, LockTimeoutError
+from aiodlock import Lease, LockError
 from aiodlock.fastapi import Locked, install
 from aiodlock.testing import lock_server
 
@@ -41,11 +41,12 @@ celery.conf.worker_redirect_stdouts = False
 worker_locks = aiodlock.sync.LockClient.from_url(URL)
 
 
-@celery.task(name="charge", autoretry_for=(LockTimeoutError,), retry_backoff=True)
+# Retry after a timeout, an outage or a lost lease. After a lost lease, the work may be done.
+@celery.task(name="charge", autoretry_for=(LockError,), retry_backoff=True, max_retries=20)
 def charge(invoice_id: int) -> None:
     with worker_locks.lock(f"invoice:{invoice_id}", wait_timeout=5) as lease:
         print(f"The worker is charging invoice {invoice_id} with token {lease.fencing_token}")
-        time.sleep(2)  # Call the payment provider here.
+        time.sleep(2)  # Call the payment provider here, with the invoice ID as the idempotency key.
     print(f"The worker has charged invoice {invoice_id}")
 
 

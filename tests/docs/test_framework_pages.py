@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from aiodlock.testing import LockServer
+from aiodlock.testing import LockServer, lock_server
 from tests.support.processes.base import ROOT, PythonProcess, check_output
 
 pytestmark = pytest.mark.deep
@@ -88,6 +88,46 @@ async def test_django_views_commit_under_their_lock_despite_atomic_requests(tmp_
     write_project("django.md", tmp_path, DJANGO_FILES)
     lines = await check_output("-c", DJANGO_COMMIT_SCRIPT, cwd=tmp_path)
     assert lines[-1] == "[{'paid': True}, {'refunded': True}] [True, True]"
+
+
+# Prints the status of each view of the guide after a timeout, a lost lease and an outage.
+DJANGO_FAILURE_SCRIPT = """
+import os, signal, django, test_settings
+from django.conf import settings
+settings.configure(**{name: value for name, value in vars(test_settings).items() if name.isupper()})
+django.setup()
+
+from django.core.management import call_command
+from django.db.models.signals import post_save
+from shop import views
+
+call_command("migrate", verbosity=0)
+invoice = views.Invoice.objects.create()
+lock = views.locks.lock(f"invoice:{invoice.pk}")
+
+def print_statuses():
+    print([view(None, invoice.pk).status_code for view in (views.charge, views.refund)])
+
+def break_lock(**_):
+    lock.break_lock()
+
+with lock:
+    print_statuses()
+post_save.connect(break_lock)
+print_statuses()
+os.kill(int(os.environ["SERVER_PID"]), signal.SIGKILL)
+print_statuses()
+"""
+
+
+async def test_django_views_report_a_timeout_a_lost_lease_and_an_outage(tmp_path: Path) -> None:
+    write_project("django.md", tmp_path, DJANGO_FILES)
+    with lock_server() as server:
+        replace_in_file(tmp_path / "test_settings.py", "memory://", server.url)
+        env = {"SERVER_PID": str(server.process.pid)}
+        lines = await check_output("-c", DJANGO_FAILURE_SCRIPT, cwd=tmp_path, env=env)
+    statuses = [line for line in lines if line.startswith("[")]
+    assert statuses == ["[423, 423]", "[409, 409]", "[503, 503]"]
 
 
 def replace_in_file(path: Path, old: str, new: str) -> None:

@@ -1,17 +1,19 @@
-"""Run the task queue examples from the documentation in real Taskiq, arq and SAQ workers."""
+"""Run the task queue examples from the documentation in real workers."""
 
 from __future__ import annotations
 
 import asyncio
+import re
+from collections.abc import Iterator
 from pathlib import Path
 
 import httpx2
 import pytest
 
 import conftest
-from aiodlock.testing import LockServer
+from aiodlock.testing import LockServer, lock_server
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
-from tests.support.processes.base import PythonProcess, check_output, extract_code_blocks
+from tests.support.processes.base import ROOT, PythonProcess, check_output, extract_code_blocks
 
 pytestmark = pytest.mark.deep
 
@@ -23,38 +25,179 @@ WORKER_COMMANDS = {
     "arq": ("-m", "arq", "tasks.WorkerSettings"),
     "SAQ": ("-m", "saq", "tasks.settings"),
 }
+RECORD_SNIPPET = "receipt.touch()"
+# What each worker logs when an attempt fails during an outage. arq does not name the exception.
+FAILURE_LOGS = {
+    "Taskiq": "ServerUnreachableError",
+    "arq": ":charge ",
+    "SAQ": "ServerUnreachableError",
+}
+# SAQ does not support redis-py 8, whose default timeout of 5 s can interrupt its blocking read and
+# leave a task stuck.
+SAQ_WITHOUT_TIMEOUT = ("Queue.from_url(URL", 'Queue.from_url(URL + "?socket_timeout=3600"')
+CELERY_COMMAND = ("-m", "celery", "--app", "tasks", "worker", "-c2", "-lINFO", "--without-mingle")
+
+
+@pytest.fixture
+def failing_server() -> Iterator[LockServer]:
+    """Start a second server for the locks, so that the queue stays up while it is down."""
+    with lock_server() as running:
+        yield running
+
+
+def write_sources(directory: Path, sources: dict[str, str], *changes: tuple[str, str]) -> None:
+    """Write `sources` to their files. Each of `changes` must apply to at least one of them."""
+    for old, new in changes:
+        assert any(old in source for source in sources.values()), old
+        sources = {name: source.replace(old, new) for name, source in sources.items()}
+    for name, source in sources.items():
+        (directory / name).write_text(source.replace(*SAQ_WITHOUT_TIMEOUT))
 
 
 def write_files(section: str, url: str, directory: Path, *changes: tuple[str, str]) -> None:
-    """Write the section's tasks.py and enqueue.py, applying `changes` to tasks.py."""
+    """Write billing.py and the section's tasks.py and enqueue.py, applying `changes`."""
     tasks, enqueue, *_ = extract_code_blocks(PAGE, f"## {section}")
-    for old, new in ((conftest.DOCS_REDIS_URL, url), *changes):
-        assert old in tasks
-        tasks = tasks.replace(old, new)
-    (directory / "tasks.py").write_text(tasks)
-    (directory / "enqueue.py").write_text(enqueue)
+    billing = read_named_block(PAGE, "billing.py")
+    sources = {"billing.py": billing, "tasks.py": tasks, "enqueue.py": enqueue}
+    write_sources(directory, sources, (conftest.DOCS_REDIS_URL, url), *changes)
+
+
+def read_named_block(page: str, name: str) -> str:
+    """Return the first code block of `page` that starts with the comment `# name`."""
+    text = (ROOT / "docs" / page).read_text()
+    return text.partition(f"\n# {name}\n")[2].partition("```")[0]
+
+
+def use_lock_server(server: LockServer) -> tuple[str, str]:
+    """Return the change that moves an example's locks to `server`."""
+    return "LockClient.from_url(URL", f"LockClient.from_url({server.url!r}"
+
+
+async def expect_in_any_order(worker: PythonProcess, *texts: str) -> None:
+    for text in texts:
+        if text not in worker.output:
+            await worker.expect_line(text)
 
 
 @pytest.mark.parametrize("section", WORKER_COMMANDS)
-async def test_tasks_for_one_invoice_run_sequentially_in_token_order(
+async def test_tasks_for_one_invoice_run_in_token_order_and_charge_it_once(
     section: str, server: LockServer, tmp_path: Path
 ) -> None:
     write_files(section, server.url, tmp_path)
     async with PythonProcess(*WORKER_COMMANDS[section], cwd=tmp_path, env=BUFFERED_ENV) as worker:
         await check_output("enqueue.py", cwd=tmp_path)
-        for _ in range(3):
-            await worker.expect_line("end 42")
-    events = [line.split() for line in worker.lines if line.startswith(("begin ", "end "))]
-    assert [event for event, *_ in events] == ["begin", "end"] * 3
-    tokens = [int(token) for event, _, token in events if event == "begin"]
+        for _ in range(2):
+            await worker.expect_line("skip 42")
+    events = [line.split() for line in worker.lines if re.match("(begin|end|skip) ", line)]
+    assert [event for event, *_ in events] == ["begin", "end", "skip", "skip"]
+    tokens = [int(token) for event, _, token in events if event != "end"]
     assert tokens == sorted(set(tokens))
+
+
+@pytest.mark.parametrize("section", WORKER_COMMANDS)
+async def test_every_task_completes_once_despite_an_outage(
+    section: str, server: LockServer, failing_server: LockServer, tmp_path: Path
+) -> None:
+    """Task 0 loses its lease after doing its work. The others start while the server is down."""
+    last_step = 'print("end", invoice, lease.fencing_token, flush=True)'
+    write_files(
+        section,
+        server.url,
+        tmp_path,
+        use_lock_server(failing_server),
+        (last_step, f"{last_step}\n    if invoice == 0: await lease.wait_lost()"),
+        ("for _ in range(3)", "import sys\n    for invoice in map(int, sys.argv[1:])"),
+        ("42", "invoice"),
+    )
+    async with PythonProcess(*WORKER_COMMANDS[section], cwd=tmp_path, env=BUFFERED_ENV) as worker:
+        await check_output("enqueue.py", "0", cwd=tmp_path)
+        await worker.expect_line("end 0 ")
+        failing_server.kill()
+        await check_output("enqueue.py", "1", "2", "3", cwd=tmp_path)
+        await worker.expect_line(FAILURE_LOGS[section])
+        failing_server.restart()
+        await expect_in_any_order(worker, "end 1 ", "end 2 ", "end 3 ", "skip 0 ")
+    assert sorted(re.findall(r"\bend (\d) ", worker.output)) == ["0", "1", "2", "3"]
+
+
+def write_celery_tasks(url: str, directory: Path, *changes: tuple[str, str]) -> None:
+    sources = {"tasks.py": read_named_block("integrations/celery.md", "tasks.py")}
+    write_sources(directory, sources, (conftest.DOCS_REDIS_URL, url), *changes)
+
+
+async def call_celery_tasks(directory: Path, *calls: str) -> None:
+    statements = [f"tasks.{call}" for call in calls]
+    await check_output("-c", "; ".join(["import tasks", *statements]), cwd=directory)
+
+
+async def test_every_celery_task_completes_once_despite_an_outage(
+    server: LockServer, failing_server: LockServer, tmp_path: Path
+) -> None:
+    """Task 0 loses its lease after doing its work. The others start while the server is down."""
+    report = 'print(f"paid {invoice_id}")\n        if invoice_id == 0: lease.wait_lost()'
+    write_celery_tasks(
+        server.url, tmp_path, (RECORD_SNIPPET, f"{RECORD_SNIPPET}\n        {report}")
+    )
+    env = {"LOCK_URL": failing_server.url}
+    async with PythonProcess(*CELERY_COMMAND, cwd=tmp_path, env=env) as worker:
+        await call_celery_tasks(tmp_path, "charge.delay(0)")
+        await worker.expect_line("paid 0")
+        failing_server.kill()
+        await call_celery_tasks(
+            tmp_path, "charge.delay(1)", "build_report.delay()", "import_orders.delay(7)"
+        )
+        for name in ("invoice:1", "report", "customer:7"):
+            await expect_in_any_order(worker, f"Cannot acquire lock '{name}'")
+        failing_server.restart()
+        results = ("'already charged'", "'charged'", "'built'", "'imported'")
+        await expect_in_any_order(worker, *results)
+    for text in ("paid 0", "paid 1", *results):
+        assert worker.output.count(text) == 1, text
+
+
+async def test_celery_task_is_delivered_again_if_its_process_is_killed(
+    server: LockServer, tmp_path: Path
+) -> None:
+    """The process dies after the work, so the second delivery finds the invoice paid."""
+    write_celery_tasks(
+        server.url,
+        tmp_path,
+        (RECORD_SNIPPET, f"{RECORD_SNIPPET}; os.kill(os.getpid(), 9)"),
+        ("wait_timeout=0", "wait_timeout=0, ttl=2"),
+    )
+    async with PythonProcess(*CELERY_COMMAND, cwd=tmp_path, env={"LOCK_URL": server.url}) as worker:
+        await call_celery_tasks(tmp_path, "charge.delay(42)")
+        await worker.expect_line("'already charged'")
+
+
+async def test_celery_example_program_charges_once_despite_an_outage(
+    server: LockServer, failing_server: LockServer, tmp_path: Path
+) -> None:
+    source = (ROOT / "docs/examples/fastapi_celery.py").read_text()
+    write_sources(
+        tmp_path,
+        {"tasks.py": source.partition("# The web service")[0]},
+        (conftest.DOCS_REDIS_URL, server.url),
+        use_lock_server(failing_server),
+    )
+    failing_server.kill()
+    async with PythonProcess(*CELERY_COMMAND, cwd=tmp_path) as worker:
+        await call_celery_tasks(tmp_path, "charge.delay(42)")
+        await worker.expect_line("ServerUnreachableError")
+        failing_server.restart()
+        await worker.expect_line("succeeded")
+    assert worker.output.count("has charged invoice 42") == 1
 
 
 async def test_second_taskiq_worker_takes_over_from_killed_worker(
     server: LockServer, tmp_path: Path
 ) -> None:
     """The lock expires, and the tasks are redelivered and run with larger fencing tokens."""
-    changes = (("idle_timeout=60_000", "idle_timeout=1_000"), ("ttl=10", "ttl=3"))
+    changes = (
+        ("idle_timeout=60_000", "idle_timeout=1_000"),
+        ("ttl=10", "ttl=3"),
+        (RECORD_SNIPPET, "pass"),  # Let every task do the work.
+    )
     hangs = (WORK_SNIPPET, "asyncio.sleep(60)")
     write_files("Taskiq", server.url, tmp_path, *changes, hangs)
     async with PythonProcess(*WORKER_COMMANDS["Taskiq"], cwd=tmp_path, env=BUFFERED_ENV) as killed:
@@ -90,3 +233,28 @@ async def test_worker_adopts_lease_handed_over_by_request(
                 return (await client.post(export)).status_code == 202
 
             await wait_until(is_free)
+
+
+async def test_handed_over_task_completes_once_despite_an_outage(
+    server: LockServer, failing_server: LockServer, tmp_path: Path
+) -> None:
+    """The restart loses the ticket, so the worker acquires the lock normally."""
+    tasks, app, *_ = extract_code_blocks("primitives/hand-over.md", "## Example")
+    write_sources(
+        tmp_path,
+        {"tasks.py": tasks, "app.py": app},
+        (conftest.DOCS_REDIS_URL, server.url),
+        use_lock_server(failing_server),
+    )
+    async with (
+        PythonProcess("-m", "uvicorn", "app:app", "--port", "0", cwd=tmp_path) as web,
+        httpx2.AsyncClient(timeout=HANG_TIMEOUT_S) as client,
+    ):
+        *_, address = (await web.expect_line("running on")).partition("running on ")
+        assert (await client.post(f"{address.split()[0]}/accounts/7/export")).status_code == 202
+    failing_server.kill()
+    async with PythonProcess("-m", "saq", "tasks.settings", cwd=tmp_path) as worker:
+        await worker.expect_line("ServerUnreachableError")
+        failing_server.restart()
+        await worker.expect_line("exported 7")
+    assert worker.output.count("exported 7") == 1
