@@ -131,6 +131,7 @@ nav:
       - etcd: backends/etcd.md
       - ZooKeeper: backends/zookeeper.md
   - Operations:
+      - Production checklist: operations/production-checklist.md
       - Deployment: operations/connections.md
       - Logs, metrics and traces: operations/observability.md
       - Administration and diagnostics: operations/administration.md
