@@ -89,7 +89,7 @@ async def main(path: str) -> None:
     database = sqlite3.connect(path)
     with database:
         await fence.create_tables(database)
-        database.execute("CREATE TABLE todo (number INTEGER, writes INTEGER, token INTEGER)")
+        database.execute("CREATE TABLE todo (number INTEGER, writes INTEGER, token BIGINT)")
         database.executemany(
             "INSERT INTO todo VALUES (?, 0, 0)", [(n,) for n in range(1, ROWS + 1)]
         )
