@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import gc
 import logging
 import random
 import sys
@@ -145,6 +146,7 @@ async def _measure(row: _Row, round_trip_ms: int, round_number: int) -> RunResul
         for client in clients:
             async with client.lock("warm-up"):
                 pass
+        gc.collect()  # Otherwise, the garbage of earlier runs would pause this one.
         arrivals = random.Random(round_number)
         started_at = time.monotonic()
         due_at = started_at

@@ -321,7 +321,10 @@ class RequestBatcher:
             self.is_subscribed = False
             if connection is not None:
                 connection.terminate()
-                self._listener.on_notifications_missed()
+                # A temporary or spare connection carries no notifications. Under overload, waking
+                # every waiter whenever one closes would multiply the number of polls.
+                if self.wants_subscription:
+                    self._listener.on_notifications_missed()
 
 
 class _HedgeBatcher(RequestBatcher):

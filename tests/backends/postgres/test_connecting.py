@@ -8,10 +8,12 @@ import socket
 import sys
 import time
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from aiodlock import PermissionDeniedError, ServerUnreachableError
+from aiodlock._backends.postgres.commands import ProcedureCall
 from aiodlock._backends.postgres.connection import PostgresDatabase
 from aiodlock.testing import postgres_server
 from tests.backends.postgres.harness import PostgresHarness
@@ -168,3 +170,16 @@ async def test_hedged_acquire_counts_lease_from_first_request(pg: PostgresHarnes
     assert network.proxy.connections == 2
     assert lease.remaining < server_ttl_s
     await lease.release()
+
+
+async def test_closing_a_temporary_connection_wakes_no_waiter(pg: PostgresHarness) -> None:
+    """An overloaded client sends many hedged requests, and each wake-up would add a poll."""
+    locks = await pg.new_client()
+    backend: Any = locks._get_or_create_runtime().backend
+    waiter = mock.Mock()
+    backend.add_waiter("token", waiter)
+    call = ProcedureCall("inspect", "aiodlock:", "a")
+    backend._batcher._send_hedged_request([call])
+    await backend._batcher._hedge_batcher._send_task
+    assert call.future.result()[0] == "ok"
+    waiter.wake.assert_not_called()
