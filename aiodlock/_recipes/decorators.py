@@ -159,7 +159,7 @@ def _has_process_dependent_text(value: object, conversion: str) -> bool:
 def _suggest_field(field: str, value: object) -> str:
     """Return advice on what to write in place of a rejected field."""
     if isinstance(value, enum.Enum):
-        return f"Write {{{field}.value}} or {{{field}.name}}."
+        return f"Write {{{field}.value}}, because this enum member does not format as its value."
     if isinstance(value, bytes | bytearray):
         return "Call .decode() on the value before you pass it."
     if isinstance(value, set | frozenset):

@@ -585,7 +585,8 @@ async def test_guard_survives_signals_to_its_process_group(server: LockServer) -
 
 # A command that exits on SIGTERM, but leaves behind a child that ignores it.
 LEAVES_CHILD_BEHIND = ("sh", "-c", "sh -c 'trap \"\" TERM; echo $PPID $$; sleep 600' & wait")
-LOCAL_EXPIRY_MESSAGE = "because it could not be extended"
+# The reason depends on whether an extension has timed out yet. See test_run_timing.py.
+LOCAL_EXPIRY_MESSAGE = "the lease on 'n' expires in"
 
 
 @pytest.mark.parametrize(

@@ -1121,10 +1121,11 @@ asyncio.run(main(sys.argv[1]))
 def test_behavior_is_the_same_with_asserts_disabled(server: LockServer) -> None:
     """`python -O` removes assert statements, so the library's asserts must have no side effects."""
     _, stdout, stderr = run_python("-O", "-W", "error", "-c", OUTCOMES_SCRIPT, server.url)
-    assert stderr == (
-        "Lost the lease on 'm': the lock disappeared before its TTL expired "
-        "(likely causes: a forced release, eviction, a restart or a failover)\n"
-    )
+    assert stderr.splitlines() == [
+        f"Lost the lease on {name!r}: the lock disappeared before its TTL expired "
+        "(likely causes: a forced release, eviction, a restart or a failover)"
+        for name in ("n", "m")
+    ]
     assert stdout.splitlines() == [
         *("held None", "held True", "LockTimeoutError", "True False", "DELETED", "refused", "0")
     ]

@@ -191,7 +191,7 @@ REPETITIONS: dict[Callable[[ScenarioContext], Awaitable[None]], int] = {
 async def test_repeated_operations_leak_nothing(
     context: ScenarioContext, cycle: Callable[[ScenarioContext], Awaitable[None]]
 ) -> None:
-    is_quiet = cycle is not lose_lease  # Each lost lease is logged.
+    is_quiet = cycle not in (lose_lease, inspect_and_break)  # Each lost lease is logged.
     times = REPETITIONS[cycle]
     assert (
         await find_leaks(lambda: cycle(context), context.redis, times=times, quiet=is_quiet) == {}

@@ -227,6 +227,18 @@ async def test_wait_ends_soon_after_its_timeout_if_a_distant_server_stops(
     assert watch.elapsed_s == pytest.approx(1 + LAST_ATTEMPT_S + 3 * round_trip_s, abs=0.006)
 
 
+async def test_old_slow_refusal_does_not_prolong_a_later_wait(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis
+) -> None:
+    locks = await warm_up(make_client(proxy.url))
+    await set_foreign_lock(redis)
+    proxy.delay_replies(0.6, n=1)
+    assert await locks.lock("a").try_acquire() is None
+    await warm_up(locks)
+    proxy.black_hole()
+    await assert_unreachable(locks.lock("b"), 0.2)
+
+
 @pytest.mark.parametrize("is_granted", [False, True])
 async def test_waiter_leaves_nothing_behind_if_its_last_reply_is_lost(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, is_granted: bool

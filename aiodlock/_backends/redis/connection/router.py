@@ -21,8 +21,8 @@ from .protocol import (
 )
 
 # The maximum delay before reconnecting. When `wait_timeout` elapses, the client makes one last
-# attempt to acquire the lock, with a timeout of 0.1 s. The delay must be shorter than 0.1 s so that
-# this attempt has time to reconnect.
+# attempt to acquire the lock, with a timeout of 0.1 s or more. The delay must be shorter than 0.1 s
+# so that this attempt has time to reconnect.
 _MAX_RECONNECT_DELAY_S: Final = 0.05
 CLUSTER_NODE_MESSAGE: Final = (
     "this server is a Redis Cluster node; use a redis+cluster:// URL or a RedisCluster client"
