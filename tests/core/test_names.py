@@ -14,7 +14,6 @@ from pathlib import PurePosixPath
 from typing import Annotated, Any
 
 import pytest
-from django.db.models import IntegerChoices, TextChoices
 from fastapi import FastAPI
 from pydantic import SecretStr
 from redis.asyncio import Redis
@@ -234,8 +233,6 @@ async def test_template_rejects_a_value_that_its_text_does_not_identify(
 ACCEPTED = [
     *("a", 5, 1.5, True, uuid.UUID(int=7), Color.RED, Level.HIGH),
     *(date(2026, 1, 2), time(3, 4), datetime(2026, 1, 2, tzinfo=UTC)),
-    TextChoices("Size", {"SMALL": ("s", "Small")})["SMALL"],
-    IntegerChoices("Rank", {"FIRST": (1, "First")})["FIRST"],
 ]
 
 
@@ -245,6 +242,18 @@ async def test_template_agrees_with_an_f_string(
     locks: LockClient, front_end: str, value: object
 ) -> None:
     assert await call_with_template(front_end, locks, "k:{v}", value) == f"k:{value}"
+
+
+@pytest.mark.deep
+@pytest.mark.virtual
+async def test_template_accepts_djangos_choices(locks: LockClient) -> None:
+    # Imported here so that the quick tests do not need Django.
+    from django.db.models import IntegerChoices, TextChoices
+
+    size = TextChoices("Size", {"SMALL": ("s", "Small")})["SMALL"]
+    rank = IntegerChoices("Rank", {"FIRST": (1, "First")})["FIRST"]
+    assert await call_with_template("locked", locks, "k:{v}", size) == "k:s"
+    assert await call_with_template("locked", locks, "k:{v}", rank) == "k:1"
 
 
 @pytest.mark.parametrize("value", [{"a", "b"}, object()], ids=["set", "address"])
