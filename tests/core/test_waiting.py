@@ -29,6 +29,9 @@ from tests.support.timing import approx_s, wait_for_full_waiter_ttl
 from tests.support.virtual.redis import VirtualServer
 
 LAST_ATTEMPT_S = 0.1
+# The last attempt also gets three times the latest response time, which may include connecting.
+# The connection may round the timeout up by another 5 ms.
+LAST_ATTEMPT_SLACK_S = 0.015
 """How long the client waits for the reply to its last attempt."""
 
 
@@ -152,7 +155,7 @@ async def test_wait_timeout_is_honored_during_an_outage(
             expected = ServerUnreachableError if kind == "refusing" else LockTimeoutError
             with pytest.raises(expected) as caught:
                 await held
-    assert 0.5 <= round(held_for.elapsed_s, 3) <= 0.5 + LAST_ATTEMPT_S + 0.006
+    assert 0.5 <= round(held_for.elapsed_s, 3) <= 0.5 + LAST_ATTEMPT_S + LAST_ATTEMPT_SLACK_S
     assert kind == "refusing" or "held by another library" in str(caught.value)
     for locks in (new, connected, polling, single):
         await locks.aclose()  # Waits for the background cleanup.
@@ -167,10 +170,9 @@ async def test_wait_timeout_is_honored_during_an_outage(
 async def assert_unreachable(lock: Lock, wait_timeout: float, up_to: float | None = None) -> None:
     """Assert that `ServerUnreachableError` is raised after `wait_timeout` and by `up_to` seconds.
 
-    By default, `up_to` is `wait_timeout` plus the time for the last attempt, plus 1 ms for three
-    round trips, plus the 5 ms by which the connection may round a timeout.
+    By default, `up_to` is `wait_timeout` plus the time for the last attempt.
     """
-    latest = wait_timeout + LAST_ATTEMPT_S + 0.006 if up_to is None else up_to
+    latest = wait_timeout + LAST_ATTEMPT_S + LAST_ATTEMPT_SLACK_S if up_to is None else up_to
     with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachableError) as caught:
         await lock.try_acquire(wait_timeout=wait_timeout)
     assert wait_timeout <= round(watch.elapsed_s, 3) <= round(latest, 3)
