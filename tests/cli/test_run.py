@@ -486,7 +486,7 @@ async def test_stopped_command_keeps_its_lock(server: LockServer, redis: Redis) 
         os.kill(running.pids[0], signal.SIGSTOP)
         value = await redis.get(KEY)
         await wait_until(lambda: get_process_state(running.pids[0]) == "T")
-        await _wait_until_extended(redis)
+        await wait_until_extended(redis)
         assert (value, get_process_state(running.pids[0])) == (await redis.get(KEY), "T")
         running.process.terminate()
         assert (await running.communicate())[0] == 143
@@ -640,7 +640,7 @@ async def test_command_can_clean_up_on_sigterm(
 async def test_run_extends_lease_until_command_exits(server: LockServer, redis: Redis) -> None:
     async with CliRunProcess(server.url, *SHORT_TTL, "n", "--", *WAIT_FOR_SIGUSR1) as running:
         await running.read_line()
-        await _wait_until_extended(redis)
+        await wait_until_extended(redis)
         running.process.send_signal(signal.SIGUSR1)
         assert await running.communicate() == (0, "", "")
     assert await leftover_keys(redis) == []
@@ -803,7 +803,7 @@ async def test_run_on_several_urls_locks_a_majority(nodes: QuorumNodes, between:
         assert len(holding) > len(values) / 2
 
 
-async def _wait_until_extended(redis: Redis) -> None:
+async def wait_until_extended(redis: Redis) -> None:
     """Wait until the TTL of the lock goes up."""
     readings = [await redis.pttl(KEY)]
 

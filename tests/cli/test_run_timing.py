@@ -16,9 +16,10 @@ from aiodlock import LeaseLostError, LockClient
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.holders import KEY
-from tests.support.internals import _run_process, _stop_child, _supervise
+from tests.support.internals import _run_leftovers, _run_process, _stop_child, _supervise
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
+from tests.support.timing import assert_elapsed
 from tests.support.virtual.loop import VirtualLoop
 
 
@@ -115,3 +116,33 @@ async def test_pause_is_not_reported_as_a_failed_extension(
         virtual_loop.call_later(0.1, virtual_loop.block, 4.6)
         assert await _supervise(cast(_run_process.ChildProcess, StubbornChild()), lease) is None
     assert "because this process was probably paused" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("cleanup_s", "waited_s", "levels"),
+    [
+        (0, (0, 0), []),
+        (0.004, (0.005, 0.005), []),
+        (0.4, (0.4, 0.5), []),
+        (3, (3, 3.1), ["WARNING"]),
+        (600, (20, 20), ["WARNING", "ERROR"]),
+    ],
+)
+async def test_wait_for_leftovers_is_bounded_and_reported_unless_brief(
+    caplog: pytest.LogCaptureFixture,
+    cleanup_s: float,
+    waited_s: tuple[float, float],
+    levels: list[str],
+) -> None:
+    started_at = time.monotonic()
+    reported_at: list[float] = []
+
+    def describe() -> str:
+        return "'worker'" if time.monotonic() < started_at + cleanup_s else ""
+
+    await _run_leftovers.wait_for_leftovers(describe, lambda: reported_at.append(time.monotonic()))
+    shortest_s, longest_s = waited_s
+    assert_elapsed(started_at, shortest_s, up_to=longest_s)
+    assert [record.levelname for record in caplog.records] == levels
+    assert all("waiting for 'worker'" in message for message in caplog.messages)
+    assert reported_at == pytest.approx([started_at + 0.5] if levels else [], abs=0.001)

@@ -51,6 +51,8 @@ signals:
   to COMMAND. If aiodlock is still waiting for the lock, a signal cancels the
   wait instead. If the lease is lost, the process group receives SIGTERM and
   then SIGKILL. If aiodlock is killed, the process group is killed too.
+  If a signal interrupts COMMAND, the lock is kept for up to 20 s while the
+  programs that COMMAND started exit. The process group is then killed.
 
 exit codes:
   aiodlock normally exits with the exit code of COMMAND. If signal n ended

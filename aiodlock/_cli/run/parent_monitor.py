@@ -5,8 +5,8 @@ the command is then started in that group.
 
 The monitor's stdin is a private pipe, to which `aiodlock run` writes the command's PID. When
 `aiodlock run` exits for any reason, the pipe reaches EOF and the monitor kills the command. If the
-command exits first, `aiodlock run` kills the monitor, so that the monitor cannot kill an unrelated
-process that reuses the PID.
+command exits first, `aiodlock run` kills the monitor or writes 0 as the new PID, so that the
+monitor cannot kill an unrelated process that reuses the PID.
 
 To stay lightweight, this script does not import aiodlock. It uses about 4 MB of memory and takes
 about 20 ms of CPU time to start.
@@ -15,23 +15,25 @@ about 20 ms of CPU time to start.
 import contextlib
 import os
 import signal
+import sys
 
 
 def main() -> None:
     """Wait for EOF on stdin, then kill the command and the monitor's own process group."""
-    pid = os.read(0, 32)
-    os.read(0, 1)
+    pid = 0
+    for line in sys.stdin.buffer:
+        pid = int(line)
     if pid:
         with contextlib.suppress(OSError):
-            kill_command(int(pid))
+            kill_command(pid)
     os.kill(0, signal.SIGKILL)
 
 
 def kill_command(pid: int) -> None:
-    """Send SIGKILL to the process `pid`. If it leads a process group, kill the whole group."""
-    if os.getpgid(pid) == pid:
+    """Send SIGKILL to the process `pid`. If it created a process group, kill the whole group."""
+    with contextlib.suppress(ProcessLookupError):
         os.killpg(pid, signal.SIGKILL)
-    else:
+    with contextlib.suppress(ProcessLookupError):
         os.kill(pid, signal.SIGKILL)
 
 

@@ -16,10 +16,17 @@ from typing import Final, Self
 
 from aiodlock._cli.errors import CommandError, ExitCode
 from aiodlock._cli.options import log
+from aiodlock._cli.run.leftovers import (
+    InheritedPipe,
+    describe_leftovers,
+    list_processes,
+    wait_for_leftovers,
+)
 from aiodlock._cli.run.parent_monitor import kill_command
 from aiodlock._cli.run.signals import (
     CHILD_STATE_SIGNALS,
     PROCESS_ONLY_SIGNALS,
+    SHUTDOWN_SIGNALS,
     ControllingTerminal,
     SignalHandler,
     is_interactive,
@@ -54,12 +61,16 @@ async def spawn_child(
         CommandError: The command could not be started.
     """
     signal_handler.add_signals(_HANDLED_SIGNALS)
-    with ParentMonitor() as monitor, ControllingTerminal(monitor.pid) as terminal:
+    with (
+        ParentMonitor() as monitor,
+        ControllingTerminal(monitor.pid) as terminal,
+        InheritedPipe() as pipe,
+    ):
         if is_interactive():
             terminal.lend()
         try:
             child = ChildProcess(
-                command, environment, monitor, terminal, signal_handler, can_resume
+                command, environment, monitor, terminal, pipe, signal_handler, can_resume
             )
         except OSError as error:
             # `FileNotFoundError` is also raised if a script exists but its interpreter does not.
@@ -115,11 +126,12 @@ class ParentMonitor:
     def watch(self, pid: int) -> None:
         """Send the command's PID to the monitor.
 
-        The monitor needs the PID to kill a command that has moved to another process group.
+        The monitor needs the PID to kill a command that has moved to another process group. Send 0
+        to make it forget the PID.
         """
         # The write fails if the monitor process has already been killed.
         with contextlib.suppress(BrokenPipeError):
-            os.write(self._pipe, b"%d" % pid)
+            os.write(self._pipe, b"%d\n" % pid)
 
 
 class ChildProcess:
@@ -127,6 +139,10 @@ class ChildProcess:
 
     `exit_status` is a future for the exit code. If signal n killed the command, the exit code is
     128 + n, as in a shell.
+
+    The command was interrupted if it was told to stop, or if a signal killed it. The programs that
+    it started may then still be doing its work. In that case, `exit_status` is set only once they
+    have exited too, or have been killed.
     """
 
     def __init__(
@@ -135,17 +151,28 @@ class ChildProcess:
         environment: Mapping[str, str],
         monitor: ParentMonitor,
         terminal: ControllingTerminal,
+        pipe: InheritedPipe,
         signal_handler: SignalHandler,
         can_resume: Callable[[], bool],
     ) -> None:
         self._pgid = monitor.pid
+        self._monitor = monitor
         self._is_monitored = True
         self._terminal = terminal
+        self._pipe = pipe
         self._signal_handler = signal_handler
         self._can_resume = can_resume
-        self.exit_status: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._pid = self._spawn(command, environment)
+        self._is_interrupted = False
+        self._is_killed = False
+        self._is_wait_reported = False
+        loop = asyncio.get_running_loop()
+        self._exit_code: asyncio.Future[int] = loop.create_future()  # Of the command's own process.
+        with pipe.pass_on():
+            self._pid = self._spawn(command, environment)
         monitor.watch(self._pid)
+        # The command may create a process group of its own, whose ID is then the command's PID.
+        self._group_ids = {self._pgid, self._pid}
+        self.exit_status: asyncio.Future[int] = asyncio.create_task(self._wait())
 
     def _spawn(self, command: Sequence[str], environment: Mapping[str, str]) -> int:
         try:
@@ -167,7 +194,12 @@ class ChildProcess:
 
     def handle_signal(self, signum: Signals) -> None:
         """Handle a signal that this process received, usually by forwarding it to the command."""
-        if signum is Signals.SIGCHLD:
+        if self._is_wait_reported:
+            # An earlier signal may be a copy of the one that interrupted the command, because
+            # wrappers such as `timeout` signal both their child and its process group.
+            if signum in SHUTDOWN_SIGNALS:
+                self.kill()
+        elif signum is Signals.SIGCHLD:
             self._poll_status()
         elif signum is Signals.SIGCONT:
             self._resume_if_allowed()
@@ -181,11 +213,45 @@ class ChildProcess:
     def kill(self) -> None:
         """Send SIGKILL to the command and its process group, including the monitor process."""
         self._is_monitored = False
-        if not self.exit_status.done():
+        self._is_killed = True
+        if self._pid in self._group_ids:
             # Killing the command fails if it runs as another user, for example through sudo.
             with contextlib.suppress(OSError):
                 kill_command(self._pid)
-        os.killpg(self._pgid, signal.SIGKILL)
+        with contextlib.suppress(PermissionError):  # macOS raises this if only zombies are left.
+            os.killpg(self._pgid, signal.SIGKILL)
+
+    async def _wait(self) -> int:
+        code = await self._exit_code
+        if self._is_interrupted:
+            try:
+                await wait_for_leftovers(self._describe_leftovers, self._on_wait_reported)
+            finally:
+                self.kill()
+        return code
+
+    def _describe_leftovers(self) -> str:
+        self._forget_pid_if_free()
+        if self._is_killed:
+            return ""
+        processes = list_processes(self._group_ids)
+        leftovers = [process for process in processes if process.pid != self._monitor.pid]
+        return describe_leftovers(leftovers, self._pipe)
+
+    def _forget_pid_if_free(self) -> None:
+        """Stop using the PID of the exited command once an unrelated process could get that PID.
+
+        The system does not reuse a PID while a process group has it as its ID.
+        """
+        try:
+            os.killpg(self._pid, 0)
+        except OSError:
+            self._group_ids.discard(self._pid)
+            self._monitor.watch(0)
+
+    def _on_wait_reported(self) -> None:
+        self._is_wait_reported = True
+        self._terminal.reclaim()  # Otherwise, Ctrl-C would not reach this process.
 
     def _send_signal(self, signum: Signals) -> None:
         """Send a signal to the command.
@@ -196,6 +262,8 @@ class ChildProcess:
         If the command has since created its own process group, both kinds of signal also go to
         every process in that new group.
         """
+        if signum in SHUTDOWN_SIGNALS:
+            self._is_interrupted = True
         # A suspended process cannot handle SIGTERM or SIGHUP until it is resumed. Follow these
         # signals with SIGCONT, as shells and init systems do.
         signals = [signum]
@@ -205,7 +273,7 @@ class ChildProcess:
             with contextlib.suppress(OSError):
                 if current_signal not in PROCESS_ONLY_SIGNALS:
                     os.killpg(self._pgid, current_signal)
-                if self.exit_status.done():
+                if self._exit_code.done():
                     continue
                 if os.getpgid(self._pid) == self._pid:
                     os.killpg(self._pid, current_signal)
@@ -218,7 +286,7 @@ class ChildProcess:
         Also log a warning if the monitor has died. The monitor is the helper process that kills the
         command if `aiodlock run` dies.
         """
-        if self.exit_status.done():
+        if self._exit_code.done():
             return
         pid, status = os.waitpid(self._pid, os.WNOHANG | os.WUNTRACED)
         if pid and os.WIFSTOPPED(status):
@@ -226,9 +294,10 @@ class ChildProcess:
         elif pid:
             code = os.waitstatus_to_exitcode(status)
             if code < 0:
+                self._is_interrupted = True
                 signum = -code
                 code = 128 + signum
-            self.exit_status.set_result(code)
+            self._exit_code.set_result(code)
         elif self._is_monitored and hasattr(os, "waitid"):  # macOS lacks it before Python 3.13.
             # Check whether the monitor has exited. Its PID is also the ID of the command's process
             # group, so do not reap it (WNOWAIT). Reaping would let the system reuse that ID.

@@ -105,9 +105,13 @@ async def run_periodically(
                 # cancelled job would not record a successful run, so do not start the command.
                 # Wait here until the cancellation reaches this task.
                 await asyncio.get_running_loop().create_future()
-            status = await _run_command(command, lease, signal_handler)
+            try:
+                status = await _run_command(command, lease, signal_handler)
+            finally:
+                # Also stop if a lost lease or `--max-hold` ended the run after the signal.
+                if signal_handler.shutdown_signal is not None:
+                    stop(signal_handler.shutdown_signal)
             if signal_handler.shutdown_signal is not None:
-                stop(signal_handler.shutdown_signal)
                 # If the command failed, the shutdown signal probably interrupted it. Returning
                 # would record the run as successful, so wait here until the job is cancelled.
                 if status != 0:
@@ -209,8 +213,7 @@ async def _stop_child(
 
     The command has until just before the lease expires to exit. If the lease is already lost, the
     command has at most `_LOST_GRACE_S` seconds. SIGKILL is sent when that time is up, or at once if
-    the lease is lost during the wait. It is also sent as soon as the command exits, so that no
-    other process in the command's process group keeps running.
+    the lease is lost during the wait. The programs that the command started get the same time.
     """
     remaining = max(0.0, lease.remaining - grace * _KILL_RESERVE_RATIO)
     if lost_task.done():

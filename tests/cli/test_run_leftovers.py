@@ -1,0 +1,219 @@
+"""`aiodlock run` keeps the lock while the programs of an interrupted command are still working.
+
+test_run_timing.py tests the time limits on the virtual clock.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock.testing import LockServer
+from tests.cli.test_run import KEY, RUN_COMMAND, wait_until_extended
+from tests.cli.test_run_terminal import CTRL_C
+from tests.support.cli_runner import PseudoTerminal
+from tests.support.internals import _run_leftovers
+from tests.support.polling import wait_until
+from tests.support.processes.cli_run import (
+    SHORT_TTL,
+    CliRunProcess,
+    get_process_state,
+    is_alive,
+)
+from tests.support.redis.keys import leftover_keys
+
+pytestmark = pytest.mark.deep
+
+WAITING_MESSAGE = "the command was interrupted; keeping the lock"
+# The worker's cleanup lasts until the test sends SIGUSR1.
+WORKER = """
+import os, pathlib, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+folder = pathlib.Path(__file__).parent
+(folder / "pid").write_text(f"{os.getpid()}\\n")
+signal.sigtimedwait({signal.SIGUSR1}, 120)
+(folder / "finished").touch()
+"""
+PYTHON_WRAPPER = "import subprocess, sys; subprocess.run(sys.argv[1:])"
+SCRIPTS = {
+    "script": "{worker}; echo done",
+    "pipeline": "{worker} | cat",
+    "xargs": "echo 1 | xargs -P2 {worker}",
+    "closes files": f"exec {sys.executable} -S -c '{PYTHON_WRAPPER}' {{worker}}",
+    "step in its own group": "exec 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-; timeout 120 {worker}; true",
+    "command in its own group": "exec timeout 120 sh -c '{worker}; echo done'",
+}
+
+
+class Worker:
+    """A program that outlives the script that starts it."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self.pid = 0
+        (folder / "worker.py").write_text(WORKER)
+
+    @property
+    def has_finished(self) -> bool:
+        return (self._folder / "finished").exists()
+
+    def build_arguments(self, script: str = SCRIPTS["script"]) -> tuple[str, ...]:
+        worker = f"{sys.executable} -S {self._folder}/worker.py 2>/dev/null"
+        return "n", "--", "sh", "-c", f"echo $$; {script.format(worker=worker)}"
+
+    async def wait_started(self) -> None:
+        path = self._folder / "pid"
+        await wait_until(lambda: path.exists() and path.read_text().endswith("\n"))
+        self.pid = int(path.read_text())
+
+    async def wait_killed(self) -> None:
+        await wait_until(lambda: not is_alive(self.pid))
+        assert not self.has_finished
+
+    def finish(self) -> None:
+        os.kill(self.pid, signal.SIGUSR1)
+
+
+@pytest.fixture
+def worker(tmp_path: Path) -> Iterator[Worker]:
+    created = Worker(tmp_path)
+    yield created
+    if created.pid and is_alive(created.pid):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(created.pid, signal.SIGKILL)
+
+
+async def interrupt(running: CliRunProcess, worker: Worker) -> str:
+    """Send SIGTERM, and return the message about the wait for the worker."""
+    await worker.wait_started()
+    running.process.terminate()
+    return await running.expect_stderr(WAITING_MESSAGE)
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+async def test_lock_is_held_until_the_worker_has_cleaned_up(
+    server: LockServer, redis: Redis, worker: Worker, script: str
+) -> None:
+    async with CliRunProcess(server.url, *worker.build_arguments(SCRIPTS[script])) as running:
+        message = await interrupt(running, worker)
+        has_left_group = script == "step in its own group"
+        assert ("left its process group" if has_left_group else f"(PID {worker.pid})") in message
+        assert await redis.exists(KEY)
+        worker.finish()
+        code, _, err = await running.communicate()
+    assert (code, err) == (143, "")
+    assert worker.has_finished
+    assert await leftover_keys(redis) == []
+
+
+@pytest.mark.parametrize("schedule", [("--every", "30"), ("--cron", "* * * * * *")])
+async def test_scheduled_run_keeps_its_lock_too(
+    server: LockServer, redis: Redis, worker: Worker, schedule: tuple[str, ...]
+) -> None:
+    async with CliRunProcess(server.url, *schedule, *worker.build_arguments()) as running:
+        await interrupt(running, worker)
+        assert await redis.exists(KEY)
+        worker.finish()
+        assert (await running.communicate())[0] == 143
+    assert worker.has_finished
+    assert not await redis.exists(KEY)
+
+
+async def test_lease_is_extended_for_the_worker_of_a_killed_script(
+    server: LockServer, redis: Redis, worker: Worker
+) -> None:
+    async with CliRunProcess(server.url, *SHORT_TTL, *worker.build_arguments()) as running:
+        await running.wait_started()
+        await worker.wait_started()
+        os.kill(running.pids[0], signal.SIGKILL)
+        await running.expect_stderr(WAITING_MESSAGE)
+        await wait_until_extended(redis)
+        worker.finish()
+        assert (await running.communicate())[0] == 137
+    assert worker.has_finished
+
+
+@pytest.mark.parametrize("script", ["script", "command in its own group"])
+@pytest.mark.parametrize(("signum", "code"), [(signal.SIGTERM, 143), (signal.SIGKILL, -9)])
+async def test_second_signal_kills_the_worker(
+    server: LockServer, worker: Worker, script: str, signum: int, code: int
+) -> None:
+    async with CliRunProcess(server.url, *worker.build_arguments(SCRIPTS[script])) as running:
+        await interrupt(running, worker)
+        running.process.send_signal(signum)
+        exit_code, _, err = await running.communicate()
+        assert (exit_code, err) == (code, "")
+        await worker.wait_killed()
+
+
+@pytest.mark.parametrize(("schedule", "code"), [((), 74), (("--every", "30"), 143)])
+async def test_lost_lease_kills_the_worker(
+    server: LockServer, redis: Redis, worker: Worker, schedule: tuple[str, ...], code: int
+) -> None:
+    arguments = (*SHORT_TTL, *schedule, *worker.build_arguments())
+    async with CliRunProcess(server.url, *arguments) as running:
+        await interrupt(running, worker)
+        await redis.set(KEY, "another")
+        exit_code, _, err = await running.communicate()
+        assert (exit_code, "gave up waiting" in err) == (code, False)
+        await worker.wait_killed()
+
+
+async def test_scheduled_run_kills_the_worker_after_a_lost_lease(
+    server: LockServer, redis: Redis, worker: Worker
+) -> None:
+    """SIGTERM ends only the script."""
+    arguments = (*SHORT_TTL, "--every", "30", *worker.build_arguments())
+    async with CliRunProcess(server.url, *arguments):
+        await worker.wait_started()
+        await redis.set(KEY, "another")
+        await worker.wait_killed()
+
+
+@pytest.mark.parametrize("code", [0, 3])
+async def test_command_that_exits_by_itself_leaves_its_daemon_running(
+    server: LockServer, redis: Redis, worker: Worker, code: int
+) -> None:
+    arguments = worker.build_arguments(f"{{worker}} >/dev/null & exit {code}")
+    async with CliRunProcess(server.url, *arguments) as running:
+        exit_code, _, err = await running.communicate()
+    assert (exit_code, err) == (code, "")
+    assert await leftover_keys(redis) == []
+    await worker.wait_started()
+    worker.finish()
+    await wait_until(lambda: worker.has_finished)
+
+
+async def test_second_ctrl_c_kills_a_background_job(server: LockServer, worker: Worker) -> None:
+    """A script's background jobs ignore Ctrl-C."""
+    command = shlex.join([*RUN_COMMAND, *worker.build_arguments("{worker} & wait")])
+    async with PseudoTerminal(server.url, "sh", "-i") as terminal:
+        await terminal.expect("prompt>")
+        terminal.send_keys(f"{command}\n".encode())
+        await worker.wait_started()
+        terminal.send_keys(CTRL_C)
+        await terminal.expect(WAITING_MESSAGE)
+        terminal.send_keys(CTRL_C)
+        await terminal.expect("prompt>")
+        assert "gave up waiting" not in terminal.output
+        await worker.wait_killed()
+
+
+@pytest.mark.parametrize("function", ["_list_from_proc", "_list_from_ps"])
+async def test_listing_has_the_members_of_a_group_but_no_zombie(function: str) -> None:
+    list_processes = getattr(_run_leftovers, function)
+    with (
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE, process_group=0) as leader,  # noqa: ASYNC220
+        subprocess.Popen(["true"], process_group=leader.pid) as zombie,  # noqa: ASYNC220
+    ):
+        await wait_until(lambda: get_process_state(zombie.pid) == "Z")
+        assert list_processes({leader.pid}) == [(leader.pid, "cat")]
