@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import re
@@ -13,9 +14,9 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis, Sentinel
 
-from aiodlock.sync import LockClient
+from aiodlock.sync import Lease, LockClient
 from aiodlock.testing import LockServer
-from tests.support.polling import HANG_TIMEOUT_S, block_until
+from tests.support.polling import HANG_TIMEOUT_S, block_until, wait_until
 from tests.support.processes.base import run_python, run_script
 from tests.support.servers.etcd import EtcdServer
 from tests.support.servers.redis import (
@@ -122,6 +123,39 @@ def test_body_that_sleeps_for_three_ttls_keeps_its_lease(clients: dict[str, Lock
         for name, lease in leases.items():
             assert lease.is_held, name
             assert clients[name].lock("long").inspect().holder == lease.holder, name
+
+
+@pytest.mark.parametrize("backend", ["redis", "sentinel", "cluster"])
+async def test_lost_connection_makes_the_client_check_its_leases(
+    urls: dict[str, str],
+    session_server: LockServer,
+    sentinels: SentinelDeployment,
+    optional_cluster: LocalCluster,
+    backend: str,
+) -> None:
+    """No regular extension is due during the test."""
+    servers = {
+        "redis": [session_server],
+        "sentinel": [await sentinels.get_master()],
+        "cluster": optional_cluster.nodes,
+    }
+
+    def hold(stack: contextlib.ExitStack) -> list[Lease]:
+        options: dict[str, Any] = {"prefix": "dropped:", "request_timeout": HANG_TIMEOUT_S}
+        client = stack.enter_context(LockClient.from_url(urls[backend], ttl=3600, **options))
+        leases = [client.lock(name).acquire() for name in ("kept", "lost")]
+        client.lock("lost").break_lock()
+        return leases
+
+    stack = contextlib.ExitStack()
+    try:
+        kept, lost = await asyncio.to_thread(hold, stack)
+        for server in servers[backend]:
+            await execute_command(server, "CLIENT", "KILL", "TYPE", "normal")
+        await wait_until(lambda: not lost.is_held)
+        assert await asyncio.to_thread(kept.release)
+    finally:
+        await asyncio.to_thread(stack.close)
 
 
 @pytest.mark.parametrize("backend", [name for name in BACKENDS if name != "quorum"])

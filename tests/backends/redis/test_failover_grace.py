@@ -545,15 +545,34 @@ async def open_client(deployment: SentinelDeployment) -> LockClient:
 async def test_new_primary_extends_only_after_the_sentinel_window(
     deployment: SentinelDeployment,
 ) -> None:
+    """The window starts with the first request, so keep the watchdog from sending one."""
     locks = await open_client(deployment)
-    async with locks.lock("a") as lease:
+    async with locks.lock("a", auto_extend=False) as lease:
         deployment.announce()
         await asyncio.sleep(0.6)
         with pytest.raises(ServerUnreachableError, match=f"for another {GRACE_S + 2:.1f} s"):
             await locks.lock("b").acquire(wait_timeout=0)
         with pytest.raises(ServerUnreachableError, match="leases cannot be extended"):
             await lease.extend()
-        await asyncio.sleep(GRACE_S + 1)
+        await asyncio.sleep(2)
+        await lease.extend()
+
+
+async def test_holder_starts_the_window_when_it_leaves_the_old_primary(
+    deployment: SentinelDeployment,
+) -> None:
+    """The window must still have its full length, and the lease must be restored after it."""
+    locks = await open_client(deployment)
+    async with locks.lock("a") as lease, Redis.from_url(deployment.new.url) as new:
+        deployment.announce()
+        await asyncio.sleep(0.6)
+        assert await new.exists(MARKER)
+        remaining_s = lease.remaining
+        await asyncio.sleep(1.9)
+        assert lease.remaining == approx(remaining_s - 1.9)
+        await asyncio.sleep(1.1)
+        assert await new.exists(KEYS.lock)
+        await asyncio.sleep(GRACE_S)
         assert await locks.lock("a").try_acquire() is None
 
 
