@@ -5,6 +5,7 @@ The tests send the requests themselves, so they do not depend on the clock.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -91,3 +92,31 @@ async def test_writer_that_gives_up_admits_the_readers_behind_it(client: LockCli
         await writer.try_for_the_last_time()
         assert (await client.read_lock("a").inspect()).waiters == 0
         await reader.release()
+
+
+async def fill_queue(client: LockClient) -> Waiter:
+    """Queue more readers than one script admits, and then a writer. Return the last reader."""
+    readers = [Waiter(client.read_lock("a")) for _ in range(61)]
+    for waiter in (*readers, Waiter(client.write_lock("a"))):
+        await waiter.poll()
+    return readers[-1]
+
+
+async def test_last_attempt_gets_a_read_lock_behind_many_readers(client: LockClient) -> None:
+    async with client.write_lock("a"):
+        reader = await fill_queue(client)
+    assert not isinstance(await reader.try_for_the_last_time(), Refused)
+    assert await reader.release()
+
+
+async def test_last_attempt_that_is_left_in_the_queue_needs_a_release(
+    locks: LockClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The time is up when the script has admitted only some of the readers ahead."""
+    async with locks.write_lock("a"):
+        reader = await fill_queue(locks)
+    with monkeypatch.context() as patch:
+        patch.setattr(_clock, "now", itertools.count(_clock.now(), HANG_TIMEOUT_S).__next__)
+        assert isinstance(await reader.try_for_the_last_time(), Refused)
+    assert reader.acquisition.needs_release
+    await reader.release()

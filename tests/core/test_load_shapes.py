@@ -9,16 +9,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
 import pytest
 
-from aiodlock import Backoff, Lock, LockClient, LockTimeoutError
+from aiodlock import Backoff, Lock, LockClient, LockTimeoutError, MultiLock
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.holders import ensure_subscribed, warm_up
+from tests.support.internals import AcquireLimits, RedisBackend
 from tests.support.proxy import ChaosProxy
 
 
@@ -36,13 +39,16 @@ class Shape:
         warm_up_s: When the measurement starts, counted from the end of the ramp-up.
         backlog: The number of other locks, for each of which five tasks of a client wait in vain.
         kills_waiter: Whether the last client stops responding when the measurement starts.
+        limits: A row that must reach the limit on requests in flight scales the limits down,
+            because fakeredis would need minutes for that many requests.
+        max_bystander_wait_s: The longest wait for an unrelated, free lock after the measurement.
     """
 
     clients: int
     tasks_per_client: int
     min_share: float
     max_requests: float
-    make_lock: Callable[[LockClient, int], Lock] = lambda client, _: client.lock("a")
+    make_lock: Callable[[LockClient, int], Lock | MultiLock] = lambda client, _: client.lock("a")
     capacity: int = 1
     hold_s: float = 0.01
     round_trip_s: float = 0.01
@@ -51,6 +57,8 @@ class Shape:
     window_s: float = 2.0
     backlog: int = 0
     kills_waiter: bool = False
+    limits: AcquireLimits = RedisBackend.acquire_limits
+    max_bystander_wait_s: float = math.inf
 
 
 def with_timeout(method: str, **options: Any) -> Callable[[LockClient, int], Lock]:
@@ -63,6 +71,10 @@ def read_or_write(client: LockClient, number: int) -> Lock:
     if turn % 10 == 0:
         return client.write_lock(f"account:{account}")
     return client.read_lock(f"account:{account}")
+
+
+def busy_and_free_locks(client: LockClient, number: int) -> MultiLock:
+    return client.multi_lock("a", *(f"{letter}:{number}" for letter in "bcde"), wait_timeout=1)
 
 
 # About 150 waits per second end in a timeout, while the lock can serve 9.
@@ -122,6 +134,25 @@ SLOW_SHAPES = {
         window_s=0.3,
         backlog=100,
     ),
+    # The limit on requests in flight, and not the lock, decides the throughput here.
+    "batch of free read locks": Shape(
+        clients=1,
+        tasks_per_client=500,
+        min_share=0.95,
+        max_requests=2.5,
+        make_lock=lambda client, number: client.read_lock(f"tenant:{number % 4}"),
+        capacity=64,
+        hold_s=0,
+        round_trip_s=0.1,
+        warm_up_s=1.5,
+        window_s=0.4,
+        limits=AcquireLimits(requests=32, waiters_per_lock=1000, waiter_budget=10),
+        max_bystander_wait_s=0.31,
+    ),
+    # The busy lock is also held while the four free ones are acquired.
+    "overload, multi-lock": replace(
+        OVERLOAD, make_lock=busy_and_free_locks, min_share=0.3, max_requests=120, window_s=4
+    ),
     "overload, distant server": replace(OVERLOAD, round_trip_s=0.15, max_requests=70, window_s=4),
     "overload, backoff": replace(
         OVERLOAD, make_lock=with_timeout("lock", retry=Backoff()), max_requests=45
@@ -154,7 +185,7 @@ class Load:
             task.cancel()
         await asyncio.wait(self.tasks)
 
-    async def _work(self, lock: Lock, delay_s: float) -> None:
+    async def _work(self, lock: Lock | MultiLock, delay_s: float) -> None:
         if delay_s:
             await asyncio.sleep(delay_s)
         while True:
@@ -174,14 +205,25 @@ async def wait_until_last_in_queue(locks: LockClient, client: LockClient) -> Non
     assert not runtime.list_controllers()
 
 
+async def measure_wait(lock: Lock) -> float:
+    started_at = time.monotonic()
+    async with lock:
+        return time.monotonic() - started_at
+
+
 @pytest.mark.virtual
 @pytest.mark.parametrize(
     "name", [*QUICK_SHAPES, *(pytest.param(name, marks=pytest.mark.deep) for name in SLOW_SHAPES)]
 )
 async def test_lock_keeps_serving(
-    server: LockServer, locks: LockClient, make_client: MakeClient, name: str
+    server: LockServer,
+    locks: LockClient,
+    make_client: MakeClient,
+    monkeypatch: pytest.MonkeyPatch,
+    name: str,
 ) -> None:
     shape = (QUICK_SHAPES | SLOW_SHAPES)[name]
+    monkeypatch.setattr(RedisBackend, "acquire_limits", shape.limits)
     load = Load(shape)
     async with contextlib.AsyncExitStack() as stack:
         networks = []
@@ -211,9 +253,13 @@ async def test_lock_keeps_serving(
         await asyncio.sleep(shape.window_s)
         holds = load.holds
         requests = sum(network.requests["EVALSHA"] for network in networks)
+        bystander_wait_s = 0.0
+        if shape.max_bystander_wait_s < math.inf:
+            bystander_wait_s = await measure_wait(clients[0].lock("unrelated"))
         networks[-1].heal()
         await load.stop()
 
     ideal_holds = shape.capacity * shape.window_s / (shape.hold_s + 2 * shape.round_trip_s)
     assert holds / ideal_holds >= shape.min_share
     assert requests / holds <= shape.max_requests
+    assert bystander_wait_s <= shape.max_bystander_wait_s

@@ -22,7 +22,12 @@ from aiodlock import (
 )
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.support.holders import drive_until_acquired, has_queue_length, watchdog_task_names
+from tests.support.holders import (
+    drive_until_acquired,
+    has_queue_length,
+    warm_up,
+    watchdog_task_names,
+)
 from tests.support.internals import find_fencing_token_violations, find_overlaps
 from tests.support.polling import wait_for_cancellation, wait_until
 from tests.support.processes.contenders import ContenderPool, WorkerConfig
@@ -150,6 +155,25 @@ async def test_many_free_locks_respect_wait_timeout(
     assert proxy.requests["EVALSHA"] - before < 100
     assert (timeout.holder, timeout.name > "000") == (None, True)
     await wait_until(lambda: is_clean(redis, ignore_tombstones=True), RESOLUTION_S)
+
+
+@pytest.mark.parametrize("free_locks", [5, 100])
+async def test_free_locks_get_the_time_that_was_spent_waiting(
+    make_client: MakeClient, locks: LockClient, proxy: ChaosProxy, free_locks: int
+) -> None:
+    """The first lock is granted just before the deadline."""
+    client = await warm_up(make_client(proxy.url))
+    names = [f"{n:03}" for n in range(1 + free_locks)]
+    proxy.delay_replies(0.04, traffic.original_script_sha("acquire"))
+    busy = await locks.lock(names[0], ttl=0.9, auto_extend=False).acquire()
+    started = time.monotonic()
+    if free_locks == 5:
+        async with client.multi_lock(*names, wait_timeout=1):
+            assert time.monotonic() > started + 1.1
+    else:
+        await assert_times_out(client, *names, wait_timeout=1)
+        assert_elapsed(started, 2, up_to=2 + 0.1 + 0.1)
+    assert not busy.is_held
 
 
 async def test_error_on_one_lock_releases_the_others(locks: LockClient, redis: Redis) -> None:

@@ -157,6 +157,21 @@ async def test_wait_too_short_to_join_the_queue_raises_lock_timeout(fake: FakeEt
             await locks.lock("a").acquire(wait_timeout=1)
 
 
+async def test_long_silence_after_a_refusal_is_not_reported_as_a_busy_lock(fake: FakeEtcd) -> None:
+    async with create_client() as other_locks, create_client() as locks, other_locks.lock("a"):
+        # This waiter polls as rarely as one that has a watch.
+        rarely = Backoff(initial=2, maximum=2, jitter=0)
+        waiting = asyncio.ensure_future(locks.lock("a", retry=rarely).acquire())
+        await asyncio.sleep(0.1)
+        fake.members[0].is_frozen = True
+        await asyncio.sleep(1.5)
+        with pytest.raises(ServerUnreachableError):
+            await locks.lock("a").try_acquire(wait_timeout=1)
+        fake.members[0].is_frozen = False
+        waiting.cancel()
+        await asyncio.wait({waiting})
+
+
 async def test_error_after_a_recent_refusal_is_not_reported_as_a_busy_lock(fake: FakeEtcd) -> None:
     async with create_client() as other_locks, create_client() as locks, other_locks.lock("a"):
         attempt = asyncio.ensure_future(locks.lock("a").try_acquire(wait_timeout=1))

@@ -74,7 +74,7 @@ class SharedRedisModel(RedisModel):
         if waiter_ttl_ms:
             state.join_queue(token, waiter_ttl_ms, is_queued=is_queued)
         refusal = state.shared_refusal_reply(token)
-        if is_queued and not waiter_ttl_ms:
+        if is_queued and not waiter_ttl_ms and not state.is_truncated:
             state.remove_waiter(token)
             admitted |= state.admit_waiters(channel_prefix, own_client_id=None, own_ttl_ms=ttl_ms)
             state.cache_strictest(has_admitted=bool(admitted))
