@@ -19,6 +19,7 @@ nox.options.error_on_missing_interpreters = True  # A skipped session must not p
 PYTHONS = ["3.11", "3.12", "3.13", "3.14", "3.15"]
 SERVERS = ["redis-server=6.2", "redis-server=7.2", "redis-server=8", "valkey-server=9.1"]
 DEEP_TESTS_FOR_OLDEST = [
+    "tests/backends/postgres/test_tls_fallback.py",
     "tests/contract/test_postgres.py::test_postgres_contract",
     "tests/contract/test_sentinel.py",
     "tests/docs/test_examples.py::test_fastapi_service_and_celery_worker_share_a_lock",

@@ -30,6 +30,8 @@ _MISSING_SCHEMA_SQLSTATES: Final = ("42883", "42P01")
 # The SQLSTATE codes for a failed login, an unknown database or schema, a missing privilege, and an
 # invalid setting.
 _DENIED_SQLSTATES: Final = ("28", "3D000", "3F000", "42501", "42704", "22023")
+# The SQLSTATE code for a login that pg_hba.conf does not permit. A wrong password has another code.
+_NO_HBA_ENTRY_SQLSTATE: Final = "28000"
 # Hints for the user, keyed by SQLSTATE, for when the server is reachable but cannot store locks.
 _HINTS: Final = {
     "25006": "connect to the primary, and check that default_transaction_read_only is off",
@@ -134,13 +136,18 @@ class PostgresDatabase:
             tls.reload_if_changed()
 
         async def connect(ip: str | None) -> Any:
-            return await asyncpg.connect(
-                url,
-                ssl=tls.current if tls else None,
-                statement_cache_size=0,
-                loop=AsyncpgLoopProxy(ip),
-                **login,
-            )
+            loop = AsyncpgLoopProxy(ip)
+            context = tls.current if tls else None
+            try:
+                return await asyncpg.connect(
+                    url, ssl=context, statement_cache_size=0, loop=loop, **login
+                )
+            except asyncpg.PostgresError as error:
+                # Before version 0.32, asyncpg does not report the error of its first login.
+                first_error = error.__cause__ or loop.first_error
+                if first_error is not None and _hides_transient_error(error, first_error):
+                    raise first_error from None
+                raise
 
         try:
             self._last_ip, connection = await connect_to_any(
@@ -235,6 +242,18 @@ def translate_error(error: BaseException, name: str) -> PermissionDeniedError | 
         translated = TransientError(message)
     translated.__cause__ = error.original_error if isinstance(error, TransientError) else error
     return translated
+
+
+def _hides_transient_error(error: asyncpg.PostgresError, first_error: BaseException) -> bool:
+    """Return whether `error` may only be the result of asyncpg's reaction to `first_error`.
+
+    With `sslmode=prefer`, which is the default, asyncpg repeats a failed login without TLS. With
+    `sslmode=allow`, it repeats it with TLS. A server that permits only one of the two rejects the
+    second login, even though the first one may succeed a moment later.
+    """
+    if error.sqlstate != _NO_HBA_ENTRY_SQLSTATE:
+        return False
+    return isinstance(translate_error(first_error, ""), TransientError)
 
 
 def _terminate(connection: Any) -> None:

@@ -1,8 +1,10 @@
-"""PostgreSQL servers that replicate synchronously."""
+"""PostgreSQL servers that replicate synchronously or use TLS."""
 
 from __future__ import annotations
 
 import shutil
+
+import trustme
 
 from tests.support.internals import _PostgresServer
 
@@ -44,3 +46,20 @@ class ReplicatedPostgres(_PostgresServer):
         if self._user is not None:
             shutil.chown(self._data_dir.parent, self._user)
         self.copy_from(primary)
+
+
+class TlsPostgres(_PostgresServer):
+    """A server that supports TLS, and has `hba_lines` as its pg_hba.conf."""
+
+    def __init__(self, hba_lines: str, *server_args: str) -> None:
+        super().__init__("--ssl=on", "--ssl_cert_file=tls", "--ssl_key_file=tls", *server_args)
+        self._hba_lines = hba_lines
+
+    def _init_data_dir(self) -> None:
+        super()._init_data_dir()
+        (self._data_dir / "pg_hba.conf").write_text(self._hba_lines)
+        pem = self._data_dir / "tls"
+        trustme.CA().issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(pem)
+        pem.chmod(0o600)  # PostgreSQL rejects a key that other users can read.
+        if self._user is not None:
+            shutil.chown(pem, self._user)
