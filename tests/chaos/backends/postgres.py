@@ -110,7 +110,7 @@ async def promote(env: ChaosEnvironment[SynchronousPair]) -> FaultScope:
     pair = env.deployment
     signal_name = env.rng.choice(["SIGSTOP", "SIGKILL"])
     kill_or_pause(pair.primary, signal_name)
-    assert await fetch_value(pair.standby, "SELECT pg_promote()")
+    await asyncio.to_thread(pair.standby.promote)
     pair.primary, pair.standby = pair.standby, pair.primary
     if signal_name == "SIGSTOP":
         pair.standby.resume()

@@ -38,6 +38,12 @@ class ReplicatedPostgres(_PostgresServer):
             f"primary_conninfo = '{primary.url}?application_name=standby'\n"
         )
 
+    def promote(self) -> None:
+        """Turn this standby into a primary, and wait until it accepts writes."""
+        # `SELECT pg_promote()` holds a snapshot while the standby replays its remaining WAL. If
+        # that WAL removes old row versions, the standby cancels the statement.
+        self._run_program("pg_ctl", "promote", "--wait")
+
     def _init_data_dir(self) -> None:
         if (primary := self._first_primary) is None:
             super()._init_data_dir()
