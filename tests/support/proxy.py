@@ -333,7 +333,8 @@ def _match_delay(faults: list[FaultRule], frame: bytes) -> float:
 
 async def _read_chunks(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
     """Yield the result of each read until EOF or a reset."""
-    with contextlib.suppress(ConnectionError):
+    # TLS reports an error if the proxy closes a connection while a request is still on its way.
+    with contextlib.suppress(ConnectionError, ssl.SSLError):
         while chunk := await reader.read(BUFFER_SIZE):
             yield chunk
 
