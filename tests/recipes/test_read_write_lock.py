@@ -91,7 +91,6 @@ async def test_readers_share_the_lock_and_writer_waits_for_all_of_them(
 
 
 @pytest.mark.parametrize("by_own_client", [True, False])
-@pytest.mark.realtime
 async def test_many_waiting_readers_are_admitted_in_batches(
     redis: Redis,
     make_client: MakeClient,
@@ -99,7 +98,10 @@ async def test_many_waiting_readers_are_admitted_in_batches(
     *,
     by_own_client: bool,
 ) -> None:
-    """Polling is disabled. The last reader of each batch is woken and admits the next batch."""
+    """Polling is disabled. The last reader of each batch is woken and admits the next batch.
+
+    Without polls, the queue entries expire after a second, so this test needs the virtual clock.
+    """
     monkeypatch.setattr(QueuedAcquireLoop, "_compute_delay", lambda _: 60.0)
     client, other_client = make_client(), make_client()
     await ensure_subscribed(client)
@@ -223,12 +225,12 @@ async def test_every_shared_lock_key_has_a_ttl(redis: Redis, locks: LockClient) 
 # Downgrading.
 
 
-@pytest.mark.realtime
 async def test_downgrade_admits_readers_at_the_head_of_the_queue(
     redis: Redis, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The lease keeps its fencing token, and the next writer waits for it as for any reader."""
-    monkeypatch.setattr(QueuedAcquireLoop, "_compute_delay", lambda _: 60.0)  # Disable polling.
+    # Disable polling. The queue entries then expire after a second, so use the virtual clock.
+    monkeypatch.setattr(QueuedAcquireLoop, "_compute_delay", lambda _: 60.0)
     client, other_client = make_client(), make_client()
     await asyncio.gather(ensure_subscribed(client), ensure_subscribed(other_client))
     async with client.write_lock("x").acquire() as lease:
