@@ -852,6 +852,22 @@ async def test_forked_child_can_use_the_inherited_client(
 
 
 @pytest.mark.realtime
+async def test_forked_child_closes_the_inherited_client_at_the_end_of_its_own_block(
+    server: LockServer, redis: Redis
+) -> None:
+    """The parent's `async with` block never ends in the child, so it must not count there."""
+
+    async def leave_a_lease_behind() -> str:
+        async with locks:
+            lease = await locks.lock("n").acquire()
+        return lease.state
+
+    async with LockClient.from_url(server.url) as locks:
+        assert await run_in_fork(lambda: asyncio.run(leave_a_lease_behind())) == "released"
+        assert await redis.get(KEY) is None
+
+
+@pytest.mark.realtime
 async def test_forked_child_does_not_release_the_parents_lease(
     locks: LockClient, redis: Redis
 ) -> None:

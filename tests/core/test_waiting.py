@@ -229,6 +229,19 @@ async def test_wait_ends_soon_after_its_timeout_if_a_distant_server_stops(
     assert watch.elapsed_s == pytest.approx(1 + LAST_ATTEMPT_S + 3 * round_trip_s, abs=0.006)
 
 
+async def test_last_attempt_to_a_distant_server_is_limited_by_request_timeout(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis
+) -> None:
+    """Without the limit, the last attempt would wait for 0.1 s plus three round trips."""
+    locks = await warm_up(make_client(proxy.url, request_timeout=0.4))
+    await set_foreign_lock(redis)
+    proxy.delay_replies(0.15)
+    asyncio.get_running_loop().call_later(0.9, proxy.black_hole)
+    with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachableError):
+        await locks.lock("a").acquire(wait_timeout=1)
+    assert watch.elapsed_s == approx_s(1 + 0.4)
+
+
 async def test_old_slow_refusal_does_not_prolong_a_later_wait(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:

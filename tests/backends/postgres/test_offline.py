@@ -1,15 +1,16 @@
-"""PostgreSQL errors that are raised without connecting to a server."""
+"""PostgreSQL behavior that can be tested without a server."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
+from typing import Any
 
 import asyncpg
 import pytest
 
 from aiodlock import LockClient
-from tests.support.internals import AsyncpgLoopProxy
+from tests.support.internals import Acquisition, AsyncpgLoopProxy, PostgresAcquireCall
 from tests.support.processes.base import run_script
 
 
@@ -50,6 +51,18 @@ async def test_connection_cancelled_as_tls_reply_arrives_logs_no_error() -> None
             loop.call_soon(connecting.cancel)
             with pytest.raises(asyncio.CancelledError):
                 await connecting
+
+
+async def test_refused_last_attempt_needs_a_release_if_it_overlapped_an_earlier_call() -> None:
+    """The calls use two connections, so the earlier one may have run last, and joined the queue."""
+    acquisition: Acquisition[Any] = Acquisition("a", "web:client:1")
+    earlier = PostgresAcquireCall("aiodlock:", acquisition, ttl_ms=30_000, waiter_ttl_ms=1000)
+    last = PostgresAcquireCall("aiodlock:", acquisition, ttl_ms=30_000, waiter_ttl_ms=0)
+    earlier.prepare_row()
+    last.prepare_row()
+    earlier.on_reply(["refused"])
+    last.on_reply(["refused"])
+    assert acquisition.needs_release
 
 
 async def test_guard_on_another_backend_suggests_sql_fence(locks: LockClient) -> None:

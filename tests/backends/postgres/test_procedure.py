@@ -145,6 +145,25 @@ async def test_guard_of_a_former_holder_does_not_block_the_lock(pg: PostgresHarn
         await acquire(pg, THIRD)
 
 
+@pytest.mark.parametrize("operation", ["acquire", "release"])
+async def test_first_waiter_that_leaves_wakes_the_next_one_behind_a_guard(
+    pg: PostgresHarness, operation: str
+) -> None:
+    """The end of the transaction sends no notification, so the new first waiter must poll for it.
+
+    A waiter leaves the queue with its last attempt, or with a release.
+    """
+    value = await acquire(pg, FIRST)
+    await enqueue(pg, SECOND)
+    await enqueue(pg, THIRD)
+    application = await pg.connect()
+    async with application.transaction():
+        assert await application.fetchval(GUARD_SQL, value)
+        await pg.delete("a")
+        _, _, notifications, *_ = await call(pg, operation, SECOND)
+    assert notifications == [f"{THIRD}/0"]
+
+
 async def test_guard_notices_a_new_owner_between_its_two_reads(pg: PostgresHarness) -> None:
     value = await acquire(pg, FIRST)
     application = await pg.connect()
