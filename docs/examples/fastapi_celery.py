@@ -42,7 +42,16 @@ worker_locks = aiodlock.sync.LockClient.from_url(URL)
 
 
 # Retry after a timeout, an outage or a lost lease. After a lost lease, the work may be done.
-@celery.task(name="charge", autoretry_for=(LockError,), retry_backoff=True, max_retries=20)
+@celery.task(
+    name="charge",
+    autoretry_for=(LockError,),
+    retry_backoff=True,
+    max_retries=20,
+    retry_kwargs={"retry_policy": {"max_retries": None}},  # Wait for the broker if it is down.
+    # Deliver the task again if its worker is killed.
+    acks_late=True,
+    reject_on_worker_lost=True,
+)
 def charge(invoice_id: int) -> None:
     with worker_locks.lock(f"invoice:{invoice_id}", wait_timeout=5) as lease:
         print(f"The worker is charging invoice {invoice_id} with token {lease.fencing_token}")

@@ -130,6 +130,74 @@ async def test_django_views_report_a_timeout_a_lost_lease_and_an_outage(tmp_path
     assert statuses == ["[423, 423]", "[409, 409]", "[503, 503]"]
 
 
+def use_postgres(project: Path, postgres: LockServer) -> None:
+    """Store the data of the Django project in `postgres`."""
+    url = urlsplit(postgres.url)
+    database = {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": "shop",
+        "HOST": url.hostname,
+        "PORT": url.port,
+        "USER": url.username,
+        "PASSWORD": url.password,
+    }
+    with (project / "settings.py").open("a") as settings:
+        settings.write(f"DATABASES['default'] = {database!r}\n")
+
+
+# Pauses a refund between its read and its write. Its lease ends, and a charge gets the lock.
+DJANGO_PAUSE_TEST = """
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from django.db import connection
+from django.db.models.signals import pre_save
+from django.test import TransactionTestCase
+from shop import views
+
+def charge(invoice_id):
+    try:
+        return views.charge(None, invoice_id).status_code
+    finally:
+        connection.close()
+
+def is_a_transaction_waiting():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT 1 FROM pg_locks WHERE NOT granted")
+        return cursor.fetchone() is not None
+
+class PauseTests(TransactionTestCase):
+    def test_later_charge_is_kept(self):
+        invoice = views.Invoice.objects.create()
+        pool = self.enterContext(ThreadPoolExecutor(1))
+        charges = []
+
+        def pause(**_):
+            pre_save.disconnect(pause)
+            views.locks.lock(f"invoice:{invoice.pk}").break_lock()
+            charges.append(pool.submit(charge, invoice.pk))
+            while not charges[0].done() and not is_a_transaction_waiting():
+                time.sleep(0.01)
+
+        pre_save.connect(pause)
+        self.assertEqual(views.refund(None, invoice.pk).status_code, 409)
+        self.assertEqual(charges[0].result(), 200)
+        self.assertTrue(views.Invoice.objects.get().is_paid, "the charge was overwritten")
+"""
+
+
+async def test_paused_django_refund_does_not_overwrite_a_later_charge(
+    postgres: LockServer, tmp_path: Path
+) -> None:
+    write_project("django.md", tmp_path, {**DJANGO_FILES, "test_pause.py": DJANGO_PAUSE_TEST})
+    use_postgres(tmp_path, postgres)
+    replace_in_file(tmp_path / "shop/views.py", "wait_timeout=1", "wait_timeout=30")
+    lines = await check_output(
+        "-m", "django", "test", "test_pause", "--settings", "test_settings", cwd=tmp_path
+    )
+    assert any(line.startswith("Ran 1 test ") for line in lines)
+
+
 def replace_in_file(path: Path, old: str, new: str) -> None:
     text = path.read_text()
     assert old in text
@@ -175,22 +243,12 @@ class Migration(migrations.Migration):
 async def test_django_guard_works_in_the_test_database(
     guarded_project: Path, postgres: LockServer
 ) -> None:
-    url = urlsplit(postgres.url)
-    database = {
-        "ENGINE": "django.db.backends.postgresql",
-        "NAME": "shop",
-        "HOST": url.hostname,
-        "PORT": url.port,
-        "USER": url.username,
-        "PASSWORD": url.password,
-    }
-    with (guarded_project / "settings.py").open("a") as settings:
-        settings.write(f"DATABASES['default'] = {database!r}\n")
-
+    use_postgres(guarded_project, postgres)
     sql = "\n".join(await check_output("-m", "aiodlock", "postgres", "sql"))
     migration = guarded_project / "shop/migrations/0002_locks.py"
     migration.write_text(DJANGO_LOCK_MIGRATION.format(sql=sql))
-    replace_in_file(guarded_project / "postgres_test_settings.py", "app@localhost", url.netloc)
+    address = urlsplit(postgres.url).netloc
+    replace_in_file(guarded_project / "postgres_test_settings.py", "app@localhost", address)
     tests = guarded_project / "shop/tests.py"
     replace_in_file(tests, "TestCase", "TransactionTestCase")
     with tests.open("a") as file:  # A second request succeeds only if the first guard has ended.

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
 
 import httpx2
 import pytest
+from redis.asyncio import Redis
 
 import conftest
+from aiodlock import LockClient
 from aiodlock.testing import LockServer, lock_server
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
 from tests.support.processes.base import ROOT, PythonProcess, check_output, extract_code_blocks
@@ -35,6 +38,7 @@ FAILURE_LOGS = {
 # SAQ does not support redis-py 8, whose default timeout of 5 s can interrupt its blocking read and
 # leave a task stuck.
 SAQ_WITHOUT_TIMEOUT = ("Queue.from_url(URL", 'Queue.from_url(URL + "?socket_timeout=3600"')
+SAQ_SWEEP_KEY = "saq:exports:sweep"  # While it exists, no worker looks for abandoned tasks.
 CELERY_COMMAND = ("-m", "celery", "--app", "tasks", "worker", "-c2", "-lINFO", "--without-mingle")
 
 
@@ -63,9 +67,10 @@ def write_files(section: str, url: str, directory: Path, *changes: tuple[str, st
 
 
 def read_named_block(page: str, name: str) -> str:
-    """Return the first code block of `page` that starts with the comment `# name`."""
+    """Join the code blocks of `page` that start with the comment `# name`."""
     text = (ROOT / "docs" / page).read_text()
-    return text.partition(f"\n# {name}\n")[2].partition("```")[0]
+    _, *parts = text.split(f"\n# {name}\n")
+    return "".join(part.partition("```")[0] for part in parts)
 
 
 def use_lock_server(server: LockServer) -> tuple[str, str]:
@@ -170,13 +175,87 @@ async def test_celery_task_is_delivered_again_if_its_process_is_killed(
         await worker.expect_line("'already charged'")
 
 
+def read_celery_example_program() -> str:
+    source = (ROOT / "docs/examples/fastapi_celery.py").read_text()
+    return source.partition("# The web service")[0]
+
+
+# Holds each task back until the file "outage" exists, and reports the attempts to publish a retry.
+CELERY_OUTAGE_HOOKS = """
+import itertools, time
+from celery import current_app, signals
+
+@signals.task_prerun.connect
+def wait_for_outage(**_):
+    print("task has started")
+    while not Path("outage").exists():
+        time.sleep(0.01)
+
+failures = itertools.count(1)
+
+def report_failure(*_):
+    if next(failures) == 6:  # By default, Celery gives up sooner.
+        print("retry is unpublished")
+
+current_app.conf.task_publish_retry_policy["errback"] = report_failure
+
+@signals.task_postrun.connect
+def report_rejection(state, **_):
+    if state == "REJECTED":
+        print("retry is unpublished")
+"""
+
+
+@pytest.mark.parametrize("recipe", ["guide", "example program"])
+async def test_celery_task_survives_a_restart_of_the_server_for_broker_and_locks(
+    recipe: str, tmp_path: Path
+) -> None:
+    """The task fails to get its lock, and its retry cannot be published either."""
+    if recipe == "guide":
+        source = read_named_block("integrations/celery.md", "tasks.py")
+    else:
+        source = read_celery_example_program()
+    async with lock_server("--appendonly", "yes", "--appendfsync", "always") as shared:
+        sources = {"tasks.py": source + CELERY_OUTAGE_HOOKS}
+        changes = ((conftest.DOCS_REDIS_URL, shared.url), ("wait_timeout=5", "wait_timeout=0"))
+        write_sources(tmp_path, sources, *changes)
+        env = {"LOCK_URL": shared.url, "AIODLOCK_URL": shared.url}
+        async with PythonProcess(*CELERY_COMMAND, "-Pthreads", cwd=tmp_path, env=env) as worker:
+            await call_celery_tasks(tmp_path, "charge.delay(42)")
+            await worker.expect_line("task has started")
+            shared.kill()
+            (tmp_path / "outage").touch()
+            await worker.expect_line("retry is unpublished")
+            shared.restart()
+            await worker.expect_line("succeeded")
+
+
+async def test_handed_over_celery_task_completes_after_its_process_is_killed(
+    server: LockServer, locks: LockClient, tmp_path: Path
+) -> None:
+    """The process dies before the work, so the second delivery has a ticket that was used."""
+    last_step = "lease.check()  # Then run the export."
+    die_once = 'if not Path("killed").exists(): Path("killed").touch(); os.kill(os.getpid(), 9)'
+    write_celery_tasks(
+        server.url,
+        tmp_path,
+        (last_step, f"{die_once}\n        {last_step}"),
+        ("adopt(ticket)", "adopt(ticket, ttl=1)"),
+    )
+    lease = await locks.lock("export:7").acquire()
+    ticket = await lease.hand_over(within=600)
+    async with PythonProcess(*CELERY_COMMAND, cwd=tmp_path, env={"LOCK_URL": server.url}) as worker:
+        await call_celery_tasks(tmp_path, f"export.delay(7, 1, {ticket!r})")
+        await worker.expect_line("'exported'")
+    assert (tmp_path / "killed").exists()
+
+
 async def test_celery_example_program_charges_once_despite_an_outage(
     server: LockServer, failing_server: LockServer, tmp_path: Path
 ) -> None:
-    source = (ROOT / "docs/examples/fastapi_celery.py").read_text()
     write_sources(
         tmp_path,
-        {"tasks.py": source.partition("# The web service")[0]},
+        {"tasks.py": read_celery_example_program()},
         (conftest.DOCS_REDIS_URL, server.url),
         use_lock_server(failing_server),
     )
@@ -258,3 +337,35 @@ async def test_handed_over_task_completes_once_despite_an_outage(
         failing_server.restart()
         await worker.expect_line("exported 7")
     assert worker.output.count("exported 7") == 1
+
+
+async def test_handed_over_task_completes_after_its_worker_is_killed(
+    server: LockServer, locks: LockClient, redis: Redis, tmp_path: Path
+) -> None:
+    tasks, app, *_ = extract_code_blocks("primitives/hand-over.md", "## Example")
+    sources = {"tasks.py": tasks, "app.py": app}
+    changes = ((conftest.DOCS_REDIS_URL, server.url), ("retry_delay=5", "retry_delay=1"))
+    hangs = (WORK_SNIPPET, 'asyncio.sleep(print("exporting") or 3600)')
+    write_sources(tmp_path, sources, *changes, hangs)
+    async with (
+        PythonProcess("-m", "saq", "tasks.settings", cwd=tmp_path) as killed,
+        PythonProcess("-m", "uvicorn", "app:app", "--port", "0", cwd=tmp_path) as web,
+        httpx2.AsyncClient(timeout=HANG_TIMEOUT_S) as client,
+    ):
+        *_, address = (await web.expect_line("running on")).partition("running on ")
+        # A worker's first sweep can abort a task that the worker is just starting.
+        await wait_until(lambda: redis.exists(SAQ_SWEEP_KEY))
+        assert (await client.post(f"{address.split()[0]}/accounts/7/export")).status_code == 202
+        await killed.expect_line("exporting")
+
+    # Make it look as if a day had passed since the worker was killed.
+    (job_key,) = await redis.keys("saq:job:exports:*")
+    job = json.loads(await redis.get(job_key) or "")
+    job["started"] -= 24 * 3600 * 1000
+    await redis.set(job_key, json.dumps(job))
+    await redis.delete(SAQ_SWEEP_KEY)
+    await locks.lock("export:7").break_lock()
+
+    write_sources(tmp_path, sources, *changes)
+    async with PythonProcess("-m", "saq", "tasks.settings", cwd=tmp_path) as worker:
+        await worker.expect_line("exported 7")

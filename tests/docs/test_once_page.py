@@ -1,0 +1,51 @@
+"""Run `save_order` from the page on idempotency under `once()`, and lose the lease."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import aiosqlite
+import pytest
+
+from aiodlock import LeaseLostError
+from tests.conftest import MakeClient
+from tests.support.polling import wait_for_cancellation
+from tests.support.processes.base import extract_code_blocks
+
+
+@pytest.mark.realtime
+async def test_retry_on_the_same_connection_saves_the_order_after_a_lost_lease(
+    make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (source,) = extract_code_blocks("primitives/once.md", "## Idempotency in the database")
+    example: dict[str, Any] = {}
+    exec(source.partition("\nasync with ")[0], example)
+    fence = example["fence"]
+    claim_once = fence.claim_once
+    has_claimed = asyncio.Event()
+
+    async def claim_and_stall(connection: object, name: str) -> None:
+        await claim_once(connection, name)
+        has_claimed.set()
+        await wait_for_cancellation()
+
+    async with aiosqlite.connect(":memory:") as database:
+        await fence.create_tables(database)
+        await database.execute("CREATE TABLE orders (item TEXT)")
+        await database.commit()
+
+        async def place_order() -> str:
+            return str(await example["save_order"](database, "f81d4fae"))
+
+        first = make_client()
+        with monkeypatch.context() as patch:
+            patch.setattr(fence, "claim_once", claim_and_stall)
+            attempt = asyncio.ensure_future(first.once("order", result_ttl=600)(place_order)())
+            await has_claimed.wait()
+        await first.aclose()  # This ends the lease at once, without waiting for a TTL.
+        with pytest.raises(LeaseLostError):
+            await attempt
+
+        assert await make_client().once("order", result_ttl=600)(place_order)() == "saved"
+        assert list(await database.execute_fetchall("SELECT item FROM orders")) == [("lamp",)]
