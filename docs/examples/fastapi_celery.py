@@ -24,7 +24,8 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Annotated, Any
 
-from celery import Celery
+from celery import Celery, Task
+from celery.exceptions import Reject
 from fastapi import FastAPI
 
 import aiodlock.sync
@@ -41,17 +42,24 @@ celery.conf.worker_redirect_stdouts = False
 worker_locks = aiodlock.sync.LockClient.from_url(URL)
 
 
-# Retry after a timeout, an outage or a lost lease. After a lost lease, the work may be done.
-@celery.task(
-    name="charge",
-    autoretry_for=(LockError,),
-    retry_backoff=True,
-    max_retries=20,
-    retry_kwargs={"retry_policy": {"max_retries": None}},  # Wait for the broker if it is down.
+class RetryingTask(Task):
+    """Retries after a timeout, an outage or a lost lease. The work must be safe to repeat."""
+
+    autoretry_for = (LockError,)
+    retry_backoff = True
+    max_retries = 20
     # Deliver the task again if its worker is killed.
-    acks_late=True,
-    reject_on_worker_lost=True,
-)
+    acks_late = True
+    reject_on_worker_lost = True
+
+    def retry(self, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return super().retry(*args, **kwargs)
+        except Reject as error:  # The broker is down. By default, Celery would discard the task.
+            raise Reject(error.reason, requeue=True) from error
+
+
+@celery.task(name="charge", base=RetryingTask)
 def charge(invoice_id: int) -> None:
     with worker_locks.lock(f"invoice:{invoice_id}", wait_timeout=5) as lease:
         print(f"The worker is charging invoice {invoice_id} with token {lease.fencing_token}")

@@ -180,29 +180,16 @@ def read_celery_example_program() -> str:
     return source.partition("# The web service")[0]
 
 
-# Holds each task back until the file "outage" exists, and reports the attempts to publish a retry.
-CELERY_OUTAGE_HOOKS = """
-import itertools, time
-from celery import current_app, signals
+# Holds each task back until the file "outage" exists.
+CELERY_OUTAGE_HOOK = """
+import time
+from celery import signals
 
 @signals.task_prerun.connect
 def wait_for_outage(**_):
     print("task has started")
     while not Path("outage").exists():
         time.sleep(0.01)
-
-failures = itertools.count(1)
-
-def report_failure(*_):
-    if next(failures) == 6:  # By default, Celery gives up sooner.
-        print("retry is unpublished")
-
-current_app.conf.task_publish_retry_policy["errback"] = report_failure
-
-@signals.task_postrun.connect
-def report_rejection(state, **_):
-    if state == "REJECTED":
-        print("retry is unpublished")
 """
 
 
@@ -216,16 +203,17 @@ async def test_celery_task_survives_a_restart_of_the_server_for_broker_and_locks
     else:
         source = read_celery_example_program()
     async with lock_server("--appendonly", "yes", "--appendfsync", "always") as shared:
-        sources = {"tasks.py": source + CELERY_OUTAGE_HOOKS}
+        sources = {"tasks.py": source + CELERY_OUTAGE_HOOK}
         changes = ((conftest.DOCS_REDIS_URL, shared.url), ("wait_timeout=5", "wait_timeout=0"))
         write_sources(tmp_path, sources, *changes)
         env = {"LOCK_URL": shared.url, "AIODLOCK_URL": shared.url}
-        async with PythonProcess(*CELERY_COMMAND, "-Pthreads", cwd=tmp_path, env=env) as worker:
+        async with PythonProcess(*CELERY_COMMAND, cwd=tmp_path, env=env) as worker:
             await call_celery_tasks(tmp_path, "charge.delay(42)")
             await worker.expect_line("task has started")
             shared.kill()
+            await worker.expect_line("Connection to broker lost")
             (tmp_path / "outage").touch()
-            await worker.expect_line("retry is unpublished")
+            await worker.expect_line("reject requeue=")  # Celery has given up publishing.
             shared.restart()
             await worker.expect_line("succeeded")
 
