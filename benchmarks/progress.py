@@ -6,13 +6,13 @@ import argparse
 import asyncio
 import functools
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from .harness.environment import ROOT
-from .harness.results import BenchmarkResults
+from .harness.results import BenchmarkResults, RunResult
 from .harness.runner import BenchmarkPlan, run_benchmarks
 from .report.markdown import (
     describe_failures,
@@ -87,11 +87,32 @@ def _render_table(results: BenchmarkResults, columns: Mapping[str, tuple[Scenari
         for template, metric in columns.values():
             name = f"{template.name}-{backend}"
             summary = results.summarize(name, client, metric)
-            row.append(format_number(summary.median) if summary else "")
-            notes |= {f"* {name}: {note}": None for note in describe_failures(results, name)}
+            cell = format_number(summary.median) if summary else ""
+            runs = [run for run in results.runs if (run.scenario, run.client) == (name, client)]
+            if _has_batch_failed(template, runs):
+                notes[_describe_failed_batch(label, template, runs)] = None
+                if metric == "cycles_per_s":
+                    cell = "failed"
+            else:
+                for note in describe_failures(replace(results, runs=runs), name):
+                    notes[f"* {name}: {note}"] = None
+            row.append(cell)
         rows.append(row)
     table = format_table(("Library", *columns), rows)
     return "\n".join([table, "", *notes]).rstrip()
+
+
+def _has_batch_failed(template: Scenario, runs: Sequence[RunResult]) -> bool:
+    """Return whether most orders raised an error in every round, so that a rate means nothing."""
+    if template.workload != "batch" or not runs:
+        return False
+    return all(sum(run.errors.values()) > template.tasks / 2 for run in runs)
+
+
+def _describe_failed_batch(label: str, template: Scenario, runs: Sequence[RunResult]) -> str:
+    error_types = sorted({f"`{error_type}`" for run in runs for error_type in run.errors})
+    reason = f"most of them raised {' or '.join(error_types)}"
+    return f'* "{label}" failed with {template.title}, because {reason}.'
 
 
 def update_page(page: Path, results: BenchmarkResults) -> None:
