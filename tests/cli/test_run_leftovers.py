@@ -13,6 +13,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from redis.asyncio import Redis
@@ -33,14 +34,17 @@ from tests.support.redis.keys import leftover_keys
 
 pytestmark = pytest.mark.deep
 
-WAITING_MESSAGE = "the command was interrupted; keeping the lock"
+WAITING_MESSAGE = "the command was interrupted; waiting"
 # The worker's cleanup lasts until the test sends SIGUSR1.
 WORKER = """
-import os, pathlib, signal
+import os, pathlib, signal, termios
 signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
 folder = pathlib.Path(__file__).parent
 (folder / "pid").write_text(f"{os.getpid()}\\n")
 signal.sigtimedwait({signal.SIGUSR1}, 120)
+if os.isatty(1):
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTTOU})
+    termios.tcsetattr(1, termios.TCSANOW, termios.tcgetattr(1))
 (folder / "finished").touch()
 """
 PYTHON_WRAPPER = "import subprocess, sys; subprocess.run(sys.argv[1:])"
@@ -106,7 +110,7 @@ async def test_lock_is_held_until_the_worker_has_cleaned_up(
     async with CliRunProcess(server.url, *worker.build_arguments(SCRIPTS[script])) as running:
         message = await interrupt(running, worker)
         has_left_group = script == "step in its own group"
-        assert ("left its process group" if has_left_group else f"(PID {worker.pid})") in message
+        assert ("a process outside" if has_left_group else f"(PID {worker.pid})") in message
         assert await redis.exists(KEY)
         worker.finish()
         code, _, err = await running.communicate()
@@ -193,6 +197,25 @@ async def test_command_that_exits_by_itself_leaves_its_daemon_running(
     await wait_until(lambda: worker.has_finished)
 
 
+async def test_worker_can_use_the_terminal_after_a_script_has_handled_ctrl_c(
+    server: LockServer, redis: Redis, worker: Worker
+) -> None:
+    script = "trap 'echo clean''ing; read line; exit 4' INT; {worker} & echo rea''dy; wait"
+    async with PseudoTerminal(
+        server.url, *RUN_COMMAND, *worker.build_arguments(script)
+    ) as terminal:
+        await terminal.expect("ready")
+        await worker.wait_started()
+        terminal.send_keys(CTRL_C)
+        await terminal.expect("cleaning")
+        terminal.send_keys(b"\n")
+        await terminal.expect(WAITING_MESSAGE)
+        assert await redis.exists(KEY)
+        worker.finish()
+        assert await terminal.wait_for_exit() == 4
+    assert worker.has_finished
+
+
 async def test_second_ctrl_c_kills_a_background_job(server: LockServer, worker: Worker) -> None:
     """A script's background jobs ignore Ctrl-C."""
     command = shlex.join([*RUN_COMMAND, *worker.build_arguments("{worker} & wait")])
@@ -217,3 +240,10 @@ async def test_listing_has_the_members_of_a_group_but_no_zombie(function: str) -
     ):
         await wait_until(lambda: get_process_state(zombie.pid) == "Z")
         assert list_processes({leader.pid}) == [(leader.pid, "cat")]
+
+
+def test_failed_listing_counts_as_still_running(monkeypatch: pytest.MonkeyPatch) -> None:
+    listing = mock.Mock(side_effect=subprocess.TimeoutExpired("ps", 1))
+    monkeypatch.setattr(_run_leftovers, "_list_processes", listing)
+    description = _run_leftovers.describe_leftovers({1}, mock.Mock(), ignored_pid=1)
+    assert "could not be listed" in description

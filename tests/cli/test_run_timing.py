@@ -144,5 +144,5 @@ async def test_wait_for_leftovers_is_bounded_and_reported_unless_brief(
     shortest_s, longest_s = waited_s
     assert_elapsed(started_at, shortest_s, up_to=longest_s)
     assert [record.levelname for record in caplog.records] == levels
-    assert all("waiting for 'worker'" in message for message in caplog.messages)
+    assert all("for 'worker'" in message for message in caplog.messages)
     assert reported_at == pytest.approx([started_at + 0.5] if levels else [], abs=0.001)

@@ -67,7 +67,7 @@ class InheritedPipe:
             return True
 
 
-def list_processes(group_ids: Collection[int]) -> list[Process]:
+def _list_processes(group_ids: Collection[int]) -> list[Process]:
     """Return the members of the process groups, except for zombies.
 
     A container's first process may never reap a zombie, so the group can exist forever.
@@ -103,13 +103,17 @@ def _list_from_ps(group_ids: Collection[int]) -> list[Process]:
     return processes
 
 
-def describe_leftovers(processes: list[Process], pipe: InheritedPipe) -> str:
+def describe_leftovers(group_ids: Collection[int], pipe: InheritedPipe, *, ignored_pid: int) -> str:
     """Return a description of what is still running, or "" if nothing is."""
+    try:
+        processes = [each for each in _list_processes(group_ids) if each.pid != ignored_pid]
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return f"processes that could not be listed ({error})"
     names = [f"{each.name!r} (PID {each.pid})" for each in processes[:_MAX_NAMED_PROCESSES]]
     if len(processes) > _MAX_NAMED_PROCESSES:
         names.append(f"{len(processes) - _MAX_NAMED_PROCESSES} more")
     if not names and pipe.is_open():
-        return "a process that has left its process group"
+        return "a process outside the command's process group"
     return ", ".join(names)
 
 
@@ -123,8 +127,8 @@ async def wait_for_leftovers(describe: Callable[[], str], on_reported: Callable[
         return
     on_reported()
     log.warning(
-        "the command was interrupted; keeping the lock for up to %g s while waiting for %s."
-        " To kill its process group now, press Ctrl-C or send SIGTERM",
+        "the command was interrupted; waiting up to %g s for %s to exit. To stop waiting and kill"
+        " the command's process group, press Ctrl-C or send SIGTERM",
         STOP_GRACE_S,
         leftovers,
     )

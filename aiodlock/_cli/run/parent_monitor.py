@@ -8,6 +8,9 @@ The monitor's stdin is a private pipe, to which `aiodlock run` writes the comman
 command exits first, `aiodlock run` kills the monitor or writes 0 as the new PID, so that the
 monitor cannot kill an unrelated process that reuses the PID.
 
+A terminal sends Ctrl-C only to the command's process group. The monitor is in that group, so it
+reports the key to `aiodlock run`, with `INTERRUPT_REPORT`.
+
 To stay lightweight, this script does not import aiodlock. It uses about 4 MB of memory and takes
 about 20 ms of CPU time to start.
 """
@@ -17,9 +20,16 @@ import os
 import signal
 import sys
 
+# `aiodlock run` must not forward the report to the command, so it cannot be SIGINT itself.
+INTERRUPT_REPORT = signal.SIGURG
+_TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
+
 
 def main() -> None:
     """Wait for EOF on stdin, then kill the command and the monitor's own process group."""
+    for signum in _TERMINAL_SIGNALS:
+        signal.signal(signum, _report_interrupt)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _TERMINAL_SIGNALS)
     pid = 0
     for line in sys.stdin.buffer:
         pid = int(line)
@@ -27,6 +37,11 @@ def main() -> None:
         with contextlib.suppress(OSError):
             kill_command(pid)
     os.kill(0, signal.SIGKILL)
+
+
+def _report_interrupt(*_: object) -> None:
+    with contextlib.suppress(OSError):  # `aiodlock run` may have just died.
+        os.kill(os.getppid(), INTERRUPT_REPORT)
 
 
 def kill_command(pid: int) -> None:

@@ -16,13 +16,8 @@ from typing import Final, Self
 
 from aiodlock._cli.errors import CommandError, ExitCode
 from aiodlock._cli.options import log
-from aiodlock._cli.run.leftovers import (
-    InheritedPipe,
-    describe_leftovers,
-    list_processes,
-    wait_for_leftovers,
-)
-from aiodlock._cli.run.parent_monitor import kill_command
+from aiodlock._cli.run.leftovers import InheritedPipe, describe_leftovers, wait_for_leftovers
+from aiodlock._cli.run.parent_monitor import INTERRUPT_REPORT, kill_command
 from aiodlock._cli.run.signals import (
     CHILD_STATE_SIGNALS,
     PROCESS_ONLY_SIGNALS,
@@ -38,7 +33,12 @@ _MONITOR_SCRIPT: Final = str(Path(__file__).with_name("parent_monitor.py"))
 # Python ignores these signals at startup. Restore their default behavior for the command, which
 # would otherwise ignore them too.
 _SIGNALS_TO_RESET: Final = (Signals.SIGPIPE, Signals.SIGXFSZ)
-_HANDLED_SIGNALS: Final = (*CHILD_STATE_SIGNALS, Signals.SIGTSTP, Signals.SIGWINCH)
+_HANDLED_SIGNALS: Final = (
+    *CHILD_STATE_SIGNALS,
+    INTERRUPT_REPORT,
+    Signals.SIGTSTP,
+    Signals.SIGWINCH,
+)
 _TERMINATING_SIGNALS: Final = (Signals.SIGHUP, Signals.SIGTERM)
 _TTY_ACCESS_SIGNALS: Final = (Signals.SIGTTIN, Signals.SIGTTOU)
 
@@ -197,8 +197,10 @@ class ChildProcess:
         if self._is_wait_reported:
             # An earlier signal may be a copy of the one that interrupted the command, because
             # wrappers such as `timeout` signal both their child and its process group.
-            if signum in SHUTDOWN_SIGNALS:
+            if signum in (*SHUTDOWN_SIGNALS, INTERRUPT_REPORT):
                 self.kill()
+        elif signum is INTERRUPT_REPORT:
+            self._is_interrupted = True
         elif signum is Signals.SIGCHLD:
             self._poll_status()
         elif signum is Signals.SIGCONT:
@@ -234,9 +236,7 @@ class ChildProcess:
         self._forget_pid_if_free()
         if self._is_killed:
             return ""
-        processes = list_processes(self._group_ids)
-        leftovers = [process for process in processes if process.pid != self._monitor.pid]
-        return describe_leftovers(leftovers, self._pipe)
+        return describe_leftovers(self._group_ids, self._pipe, ignored_pid=self._monitor.pid)
 
     def _forget_pid_if_free(self) -> None:
         """Stop using the PID of the exited command once an unrelated process could get that PID.
@@ -251,7 +251,6 @@ class ChildProcess:
 
     def _on_wait_reported(self) -> None:
         self._is_wait_reported = True
-        self._terminal.reclaim()  # Otherwise, Ctrl-C would not reach this process.
 
     def _send_signal(self, signum: Signals) -> None:
         """Send a signal to the command.
