@@ -55,7 +55,8 @@ class RetryingTask(Task):
     def retry(self, *args: Any, **kwargs: Any) -> Any:
         try:
             return super().retry(*args, **kwargs)
-        except Reject as error:  # The broker is down. By default, Celery would discard the task.
+        except Reject as error:  # The retry was not published, so Celery would discard the task.
+            time.sleep(1)  # A requeued task has no backoff.
             raise Reject(error.reason, requeue=True) from error
 
 

@@ -55,7 +55,7 @@ async def test_django_guide(tmp_path: Path) -> None:
     assert any(line.startswith("Ran 1 test ") for line in lines)
 
 
-# Records whether the lock is held when each view of the guide commits.
+# Records whether the lock is held when each view of the guide commits, and one with decorators.
 DJANGO_COMMIT_SCRIPT = """
 import django, test_settings
 from django.conf import settings
@@ -65,14 +65,22 @@ settings.configure(**options, ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET
 django.setup()
 
 from django.core.management import call_command
-from django.db import connection
+from django.db import connection, transaction
 from django.test import Client
 from django.urls import path
 from shop import views
 
 call_command("migrate", verbosity=0)
 invoice = views.Invoice.objects.create()
-urlpatterns = [path(f"{view.__name__}/<invoice_id>", view) for view in (views.charge, views.refund)]
+
+@transaction.non_atomic_requests
+@views.locks.locked("invoice:{invoice_id}")
+@transaction.atomic
+def decorated(request, invoice_id):
+    return views.JsonResponse({"updated": views.Invoice.objects.update(is_paid=True)})
+
+all_views = (views.charge, views.refund, decorated)
+urlpatterns = [path(f"{view.__name__}/<invoice_id>", view) for view in all_views]
 commit, was_held = connection.commit, []
 
 def record_and_commit():
@@ -80,14 +88,14 @@ def record_and_commit():
     commit()
 
 connection.commit = record_and_commit
-print([Client().post(f"/{view}/{invoice.pk}").json() for view in ("charge", "refund")], was_held)
+print([Client().post(f"/{view.__name__}/{invoice.pk}").json() for view in all_views], was_held)
 """
 
 
 async def test_django_views_commit_under_their_lock_despite_atomic_requests(tmp_path: Path) -> None:
     write_project("django.md", tmp_path, DJANGO_FILES)
     lines = await check_output("-c", DJANGO_COMMIT_SCRIPT, cwd=tmp_path)
-    assert lines[-1] == "[{'paid': True}, {'refunded': True}] [True, True]"
+    assert lines[-1] == "[{'paid': True}, {'refunded': True}, {'updated': 1}] [True, True, True]"
 
 
 # Prints the status of each view of the guide after a timeout, a lost lease and an outage.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib.metadata
 import json
 import re
 from collections.abc import Iterator
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import httpx2
 import pytest
+from packaging.version import Version
 from redis.asyncio import Redis
 
 import conftest
@@ -198,6 +200,8 @@ async def test_celery_task_survives_a_restart_of_the_server_for_broker_and_locks
     recipe: str, tmp_path: Path
 ) -> None:
     """The task fails to get its lock, and its retry cannot be published either."""
+    if Version(importlib.metadata.version("celery")) >= Version("5.7"):
+        pytest.skip("the worker exits, and the task returns only after the visibility timeout")
     if recipe == "guide":
         source = read_named_block("integrations/celery.md", "tasks.py")
     else:
