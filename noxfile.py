@@ -38,7 +38,9 @@ TESTS_FOR_WINDOWS = [
     "tests/sync/test_api.py",
 ]
 # The code in these modules is unreachable on Windows, where it is refused beforehand.
-POSIX_ONLY_MODULES = r"_cli/run/(parent_monitor|process|signals)\.py|testing/_(postgres|redis)\.py"
+POSIX_ONLY_MODULES = (
+    r"_cli/run/(leftovers|parent_monitor|process|signals)\.py|testing/_(postgres|redis)\.py"
+)
 RUN_WITH_SERVER = """
 import os, subprocess, sys
 from aiodlock.testing import lock_server

@@ -41,6 +41,8 @@ _HANDLED_SIGNALS: Final = (
 )
 _TERMINATING_SIGNALS: Final = (Signals.SIGHUP, Signals.SIGTERM)
 _TTY_ACCESS_SIGNALS: Final = (Signals.SIGTTIN, Signals.SIGTTOU)
+# A script that traps Ctrl-C can exit before the monitor has reported the key.
+_MAX_REPORT_DELAY_S: Final = 0.1
 
 
 @contextlib.asynccontextmanager
@@ -225,6 +227,8 @@ class ChildProcess:
 
     async def _wait(self) -> int:
         code = await self._exit_code
+        if self._terminal.was_requested and not self._is_interrupted:
+            await asyncio.sleep(_MAX_REPORT_DELAY_S)
         if self._is_interrupted:
             try:
                 await wait_for_leftovers(self._describe_leftovers, self._on_wait_reported)

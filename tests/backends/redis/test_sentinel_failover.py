@@ -228,7 +228,8 @@ async def test_late_extension_on_separate_connection_is_rejected(
     for sentinel in deployment.sentinels:
         sentinel.primary_port = proxy.port
     async with LockClient(deployment.redis(), request_timeout=8) as locks:
-        lease = await locks.lock("n", ttl=60).acquire()
+        # The watchdog would notice the failover by itself.
+        lease = await locks.lock("n", ttl=60, auto_extend=False).acquire()
         await lease.extend()
         traffic.stall_replies(
             proxy, "acquire"
