@@ -227,7 +227,8 @@ class ChildProcess:
 
     async def _wait(self) -> int:
         code = await self._exit_code
-        if self._terminal.was_requested and not self._is_interrupted:
+        # Do not pause after a success. The calling script would miss a Ctrl-C during the pause.
+        if code != 0 and self._terminal.was_requested and not self._is_interrupted:
             await asyncio.sleep(_MAX_REPORT_DELAY_S)
         if self._is_interrupted:
             try:
