@@ -108,6 +108,10 @@ class RequestBatcher:
         self._polling_warning = PollingWarning()
 
     @property
+    def is_connected(self) -> bool:
+        return self._connection is not None
+
+    @property
     def is_connecting(self) -> bool:
         is_sending = self._send_task is not None and not self._send_task.done()
         return self._connection is None and is_sending

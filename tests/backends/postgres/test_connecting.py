@@ -12,14 +12,16 @@ from unittest import mock
 
 import pytest
 
-from aiodlock import PermissionDeniedError, ServerUnreachableError
+from aiodlock import Lease, PermissionDeniedError, ServerUnreachableError
 from aiodlock._backends.postgres.commands import ProcedureCall
 from aiodlock._backends.postgres.connection import PostgresDatabase
 from aiodlock.testing import postgres_server
 from tests.backends.postgres.harness import PostgresHarness
 from tests.contract.cases import receives_wakeups
 from tests.support import leaks
-from tests.support.polling import wait_until
+from tests.support.internals import TransientError, extend_without_retry, get_controller
+from tests.support.polling import HANG_TIMEOUT_S, wait_until
+from tests.support.proxy import ChaosProxy
 
 pytestmark = pytest.mark.deep
 
@@ -43,6 +45,13 @@ async def acquire_at(pg: PostgresHarness, *hosts: str, user: str = "postgres") -
     )
     async with locks.lock("a", wait_timeout=0):
         assert await pg.get_value("a")
+
+
+async def fail_extension(lease: Lease, proxy: ChaosProxy) -> None:
+    """Send one extension, and reset its connection before the reply arrives."""
+    proxy.drop_replies(matching=b"extend", close=True)
+    with pytest.raises(TransientError):
+        await extend_without_retry(get_controller(lease), lease.ttl, timeout=HANG_TIMEOUT_S)
 
 
 @pytest.fixture
@@ -183,3 +192,67 @@ async def test_closing_a_temporary_connection_wakes_no_waiter(pg: PostgresHarnes
     await backend._batcher._hedge_batcher._send_task
     assert isinstance(call.future.result(), list)
     waiter.wake.assert_not_called()
+
+
+async def test_extensions_stay_on_the_spare_connection_while_it_is_open(
+    pg: PostgresHarness,
+) -> None:
+    locks, network = await pg.new_proxied_client()
+    async with locks.lock("a", ttl=600) as lease:
+        await fail_extension(lease, network.proxy)
+        await lease.extend()
+        await locks.lock("a").inspect()  # Reopens the main connection.
+        connections = network.proxy.connections
+        slow_reply = network.proxy.delay_replies(600, b"inspect", n=1)
+        slow_request = asyncio.create_task(locks.lock("a").inspect())
+        await slow_reply.exhausted.wait()
+        await lease.extend()
+        assert network.proxy.connections == connections
+        network.proxy.kill_connections()
+        await slow_request
+
+
+async def test_reply_to_the_request_that_delayed_an_extension_does_not_move_extensions_back(
+    pg: PostgresHarness,
+) -> None:
+    """Under overload, the next request is just as slow, so the retry must not wait behind it."""
+    locks, network = await pg.new_proxied_client()
+    backend: Any = locks._get_or_create_runtime().backend
+    async with locks.lock("a", ttl=600) as lease:
+        network.proxy.black_hole()
+        slow_request = asyncio.create_task(locks.lock("a").inspect())
+        await wait_until(lambda: backend._batcher._inflight_calls)
+        with pytest.raises(TransientError):
+            await extend_without_retry(get_controller(lease), lease.ttl, timeout=0.01)
+        network.proxy.heal()
+        await slow_request
+        assert backend._extend_batcher is backend._spare_batcher
+
+
+async def test_extension_does_not_log_in_because_an_earlier_lease_met_an_outage(
+    pg: PostgresHarness,
+) -> None:
+    """A login can take so long that a short lease expires."""
+    locks, network = await pg.new_proxied_client()
+    async with locks.lock("a", ttl=600) as earlier_lease:
+        await fail_extension(earlier_lease, network.proxy)
+    async with locks.lock("a", ttl=600) as lease:
+        connections = network.proxy.connections
+        await lease.extend()
+        assert network.proxy.connections == connections
+
+
+async def test_extensions_return_to_the_main_connection_when_the_spare_one_closes(
+    pg: PostgresHarness,
+) -> None:
+    locks, network = await pg.new_proxied_client()
+    backend: Any = locks._get_or_create_runtime().backend
+    async with locks.lock("a", ttl=600) as lease:
+        await fail_extension(lease, network.proxy)
+        await lease.extend()
+        network.proxy.kill_connections()
+        await wait_until(lambda: not backend._spare_batcher.is_connected)
+        await locks.lock("a").inspect()  # Reopens the main connection.
+        connections = network.proxy.connections
+        await lease.extend()
+        assert network.proxy.connections == connections
