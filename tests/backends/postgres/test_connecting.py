@@ -242,7 +242,7 @@ async def test_extension_does_not_log_in_because_an_earlier_lease_met_an_outage(
         assert network.proxy.connections == connections
 
 
-async def test_extensions_return_to_the_main_connection_when_the_spare_one_closes(
+async def test_extensions_leave_a_closed_spare_connection_after_a_request_succeeds(
     pg: PostgresHarness,
 ) -> None:
     locks, network = await pg.new_proxied_client()
