@@ -65,7 +65,8 @@ def write_files(section: str, url: str, directory: Path, *changes: tuple[str, st
     tasks, enqueue, *_ = extract_code_blocks(PAGE, f"## {section}")
     billing = read_named_block(PAGE, "billing.py")
     sources = {"billing.py": billing, "tasks.py": tasks, "enqueue.py": enqueue}
-    write_sources(directory, sources, (conftest.DOCS_REDIS_URL, url), *changes)
+    # Insert the URL last, because a change could match digits of its port.
+    write_sources(directory, sources, *changes, (conftest.DOCS_REDIS_URL, url))
 
 
 def read_named_block(page: str, name: str) -> str:
@@ -111,10 +112,10 @@ async def test_every_task_completes_once_despite_an_outage(
         section,
         server.url,
         tmp_path,
-        use_lock_server(failing_server),
         (last_step, f"{last_step}\n    if invoice == 0: await lease.wait_lost()"),
         ("for _ in range(3)", "import sys\n    for invoice in map(int, sys.argv[1:])"),
         ("42", "invoice"),
+        use_lock_server(failing_server),  # Last, because its port may contain "42".
     )
     async with PythonProcess(*WORKER_COMMANDS[section], cwd=tmp_path, env=BUFFERED_ENV) as worker:
         await check_output("enqueue.py", "0", cwd=tmp_path)
