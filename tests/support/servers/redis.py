@@ -417,6 +417,7 @@ class SentinelDeployment:
         await execute_command(master, "REPLICAOF", "NO", "ONE")
         await execute_command(replica, "REPLICAOF", HOST, master.port)
         await wait_until_healthy(self.find_problem)
+        await wait_until_healthy(self._check_demotion_seen)
         await execute_command(master, "FLUSHALL")
 
     async def find_problem(self) -> str:
@@ -443,6 +444,18 @@ class SentinelDeployment:
                 return f"{sentinel}: {replicas}"
         status = (await get_info(await self.get_replica(), "replication")).get("master_link_status")
         return "" if status == "up" else f"the replica's link to its master is {status}"
+
+    async def _check_demotion_seen(self) -> str:
+        """Return "" if every Sentinel last saw the replica in that role, or else the problem.
+
+        A Sentinel checks roles only every 10 s. If the replica is a master at two checks in a row,
+        the Sentinel demotes it, which would undo a failover that has just promoted it.
+        """
+        for sentinel in self.sentinels:
+            [replica] = await execute_command(sentinel, "SENTINEL", "REPLICAS", SERVICE)
+            if replica["role-reported"] != "slave":
+                return f"{sentinel} last saw the replica as a master"
+        return ""
 
 
 @asynccontextmanager
