@@ -411,6 +411,9 @@ class SentinelDeployment:
 
     async def heal(self) -> None:
         """Bring both servers up, restore replication, and delete all keys."""
+        # A test can end during a failover, when it is not yet known which server is the master.
+        # Wait before starting a stopped server, which that failover could otherwise promote.
+        await wait_until_healthy(self._check_failover_ended)
         ensure_running(self.servers)
         master, replica = await self.get_master(), await self.get_replica()
         # The Sentinels would do this too, after ten seconds.
@@ -444,6 +447,15 @@ class SentinelDeployment:
                 return f"{sentinel}: {replicas}"
         status = (await get_info(await self.get_replica(), "replication")).get("master_link_status")
         return "" if status == "up" else f"the replica's link to its master is {status}"
+
+    async def _check_failover_ended(self) -> str:
+        ports = set()
+        for sentinel in self.sentinels:
+            state = await execute_command(sentinel, "SENTINEL", "MASTER", SERVICE)
+            if "failover_in_progress" in state["flags"]:
+                return f"{sentinel} is running a failover"
+            ports.add(state["port"])
+        return "" if len(ports) == 1 else f"the Sentinels name different masters: {ports}"
 
     async def _check_demotion_seen(self) -> str:
         """Return "" if every Sentinel last saw the replica in that role, or else the problem.
