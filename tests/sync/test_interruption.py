@@ -46,6 +46,9 @@ def run_with_interruption(scenario: Callable[[], object], step: int) -> bool:
         if event in ("call", "c_return") and next(steps) == step:
             raise error
 
+    # A collection would add the finalizers of earlier tests' clients and event loops to the steps.
+    # Python discards an exception that is raised in a finalizer.
+    gc.disable()
     sys.setprofile(interrupt)
     try:
         scenario()
@@ -54,6 +57,7 @@ def run_with_interruption(scenario: Callable[[], object], step: int) -> bool:
         return True
     finally:
         sys.setprofile(None)
+        gc.enable()
     assert next(steps) <= step, "the exception was swallowed"
     return False
 
