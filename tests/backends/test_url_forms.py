@@ -316,7 +316,7 @@ async def test_tls_works_from_python_and_from_every_command(
 )
 async def test_untrusted_certificate_is_rejected(places: dict[str, Any], template: str) -> None:
     with pytest.raises(ServerUnreachableError, match="certificate verify failed"):
-        await acquire_once(template.format(root=places["wrong_ca"], **places), request_timeout=1)
+        await acquire_once(template.format(root=places["wrong_ca"], **places))
 
 
 @pytest.mark.usefixtures("trusted_ca")
@@ -329,7 +329,7 @@ async def test_certificate_for_another_host_is_rejected(
 ) -> None:
     url = template.format(**places).replace(HOST, "localhost")
     with pytest.raises(ServerUnreachableError, match="mismatch"):
-        await acquire_once(url, request_timeout=1)
+        await acquire_once(url)
 
 
 @pytest.mark.usefixtures("trusted_ca")
@@ -360,21 +360,35 @@ async def test_replacing_channel_binding_is_logged_once(
             PermissionDeniedError,
             "from the URL",
         ),
-        ("rediss://:s3cret@{redis}", ServerUnreachableError, "TLS"),
         ("redis://:s3cret@{tls}", ServerUnreachableError, "TLS"),
-        ("rediss+cluster://{cluster}", ServerUnreachableError, "TLS"),
-        ("rediss+sentinel://{sentinel}/locks", ServerUnreachableError, "TLS"),
         ("postgresql://postgres@{pg}/?sslmode=require", ServerUnreachableError, "SSL"),
         ("etcds://{etcd}", ServerUnreachableError, "TLS"),
-        ("zookeepers://{zk}", ServerUnreachableError, "TLS"),
     ],
 )
 async def test_url_that_does_not_match_the_server_gets_advice(
     places: dict[str, Any], template: str, error: type[Exception], advice: str
 ) -> None:
     with pytest.raises(error) as raised:
-        await acquire_once(template.format(**places), request_timeout=0.5)
+        await acquire_once(template.format(**places))
     assert advice in str(raised.value)
+    assert SECRET not in str(raised.value)
+    assert "args beginning" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "rediss://:s3cret@{redis}",
+        "rediss+cluster://{cluster}",
+        "rediss+sentinel://{sentinel}/locks",
+        "zookeepers://{zk}",
+    ],
+)
+async def test_timeout_mentions_tls_if_the_port_does_not_use_it(
+    places: dict[str, Any], template: str
+) -> None:
+    with pytest.raises(ServerUnreachableError, match="TLS") as raised:
+        await acquire_once(template.format(**places), request_timeout=0.5)
     assert SECRET not in str(raised.value)
     assert "args beginning" not in str(raised.value)
 
