@@ -25,6 +25,7 @@ from aiodlock._cli.doctor import command as doctor
 from aiodlock._cli.errors import CommandError, ExitCode
 from aiodlock._cli.options import configure_logging
 from aiodlock._cli.run import command as run
+from aiodlock._core.errors import escape_unprintable
 
 __all__ = ["main"]
 
@@ -86,7 +87,7 @@ class _ArgumentParser(argparse.ArgumentParser):
         # argparse includes invalid arguments in its error messages. Hide any URL among them,
         # because the URL may contain a password.
         message = _URL_PATTERN.sub(r"\1...", message)
-        self.exit(ExitCode.USAGE, f"{self.prog}: error: {message}\n")
+        self.exit(ExitCode.USAGE, f"{self.prog}: error: {escape_unprintable(message)}\n")
 
 
 def _build_parser() -> argparse.ArgumentParser:

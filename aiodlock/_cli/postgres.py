@@ -13,7 +13,7 @@ from aiodlock._backends import get_server_address
 from aiodlock._backends.postgres import LOCK_TABLES, build_other_roles_sql, build_setup_sql
 from aiodlock._cli.errors import CommandError, ExitCode, UsageError
 from aiodlock._cli.options import get_urls
-from aiodlock._core.errors import TransientError
+from aiodlock._core.errors import TransientError, escape_unprintable
 
 _T = TypeVar("_T")
 
@@ -58,9 +58,9 @@ def _run(args: argparse.Namespace) -> int:
         print(f"aiodlock: {get_server_address(url)} is ready for locks", file=sys.stderr)
         if other_roles:
             print(
-                f"aiodlock: the lock tables are also accessible to these roles: {other_roles}. The"
-                " tables contain owner tokens and once() results, so revoke access from any role"
-                " that does not use locks.",
+                "aiodlock: the lock tables are also accessible to these roles:"
+                f" {escape_unprintable(other_roles)}. The tables contain owner tokens and once()"
+                " results, so revoke access from any role that does not use locks.",
                 file=sys.stderr,
             )
     return 0

@@ -36,6 +36,7 @@ import string
 from datetime import UTC, datetime
 from typing import Final, Literal, NamedTuple
 
+from .errors import escape_unprintable
 from .validation import validate_name
 
 # Values written by other libraries are truncated to this length for display.
@@ -235,7 +236,7 @@ def describe_holder_or_value(text: str) -> str:
         .encode(errors="surrogateescape")
         .decode(errors="backslashreplace")
     )
-    escaped = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in escaped)
+    escaped = escape_unprintable(escaped)
     return f"{escaped}..." if len(text) > _MAX_FOREIGN_VALUE_CHARS else escaped
 
 

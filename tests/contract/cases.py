@@ -856,6 +856,28 @@ async def names_may_contain_special_characters(harness: BackendHarness) -> None:
 
 
 @contract_case
+async def messages_have_no_control_characters_or_owner_tokens(harness: BackendHarness) -> None:
+    """A hostile name stays readable in errors and logs, and no message shows an owner token."""
+    name = "锁\x1b[2J\r\nFORGED\u202e"
+    client, other_client = await new_client_pair(harness)
+    with unittest.TestCase().assertLogs("aiodlock", "DEBUG") as logs:
+        lease = await client.lock(name).acquire(wait_timeout=5)
+        with pytest.raises(LockTimeoutError) as timeout:
+            await other_client.lock(name).acquire(wait_timeout=0.05)
+        assert await other_client.lock(name).break_lock()
+        with pytest.raises(LeaseLostError) as lost:
+            await lease.extend()
+        await lease.release()
+    errors = [str(timeout.value), str(lost.value)]
+    assert all(repr(name) in error for error in errors)
+    fields = [value for record in logs.records for value in vars(record).values()]
+    _, _, secret = lease.owner_token.rpartition(":")
+    for text in (*errors, *logs.output, *map(str, fields)):
+        assert text.isprintable()
+        assert secret not in text
+
+
+@contract_case
 async def enum_name_is_stored_as_its_value(harness: BackendHarness) -> None:
     """The name is used nowhere else, so no cache can contain the key for the plain string."""
     value = f"report-{uuid.uuid4()}"
@@ -1040,19 +1062,24 @@ async def inspect_and_listing_report_a_cooldown(harness: BackendHarness) -> None
 
 @contract_case
 async def ticket_transfers_lease_to_other_client(harness: BackendHarness) -> None:
-    """The lock stays held from `hand_over()` to `adopt()`, and the ticket works only once."""
+    """The lock stays held from `hand_over()` to `adopt()`, and the secret ticket works once."""
     client, other_client = await new_client_pair(harness)
-    lease = await client.lock("a").acquire(wait_timeout=5)
-    ticket = await lease.hand_over(within=30)
-    if is_virtual():
-        await asyncio.sleep(29.9)
-    assert await other_client.lock("a").try_acquire() is None
-    async with other_client.adopt(ticket) as adopted:
-        assert adopted.fencing_token > lease.fencing_token
-        with pytest.raises(LeaseLostError) as error:
-            await client.adopt(ticket)
-        assert error.value.reason is LostReason.ADOPTED
+    with unittest.TestCase().assertLogs("aiodlock", "DEBUG") as logs:
+        lease = await client.lock("a").acquire(wait_timeout=5)
+        ticket = await lease.hand_over(within=30)
+        if is_virtual():
+            await asyncio.sleep(29.9)
+        assert await other_client.lock("a").try_acquire() is None
+        async with other_client.adopt(ticket) as adopted:
+            assert adopted.fencing_token > lease.fencing_token
+            with pytest.raises(LeaseLostError) as error:
+                await client.adopt(ticket)
+            assert error.value.reason is LostReason.ADOPTED
     assert await harness.leftovers() == []
+    messages = " ".join([*logs.output, str(error.value)])
+    stored_value = _tokens.HandOverTicket.parse(ticket).value
+    assert ticket not in messages
+    assert _tokens.identify_owner(stored_value) not in messages
 
 
 @contract_case

@@ -1,17 +1,35 @@
-"""Run `save_order` from the page on idempotency under `once()`, and lose the lease."""
+"""Run the examples from the page on `once()` in situations that the page does not show."""
 
 from __future__ import annotations
 
+import ast
 import asyncio
 from typing import Any
 
 import aiosqlite
 import pytest
 
-from aiodlock import LeaseLostError
+from aiodlock import LeaseLostError, LockClient
 from tests.conftest import MakeClient
 from tests.support.polling import wait_for_cancellation
 from tests.support.processes.base import extract_code_blocks
+
+
+async def test_example_discards_the_result_for_a_url(locks: LockClient) -> None:
+    _, source = extract_code_blocks("primitives/once.md", "## Discarding a result")
+    fetched = []
+
+    @locks.once("page:{url}", result_ttl=60)
+    async def fetch_page(url: str) -> None:
+        fetched.append(url)
+
+    example: dict[str, Any] = {"locks": locks}
+    code = compile(source, "once.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    for _ in range(2):
+        await eval(code, example)
+        await fetch_page(example["url"])
+        await fetch_page(example["url"])
+    assert fetched == [example["url"]] * 2
 
 
 @pytest.mark.realtime

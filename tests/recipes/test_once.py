@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import datetime
 import pickle
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from decimal import Decimal
+from pathlib import PurePosixPath
 from typing import Annotated, Any, Literal, NewType, TypedDict
 
 import pytest
@@ -304,6 +306,48 @@ async def test_different_arguments_get_different_results(locks: LockClient) -> N
         assert await quoted(0, optional) == [0, optional]
     with pytest.raises(ValueError, match=r"separator after \{a\}"):
         locks.once("{a}{b}", result_ttl=60)(echo)
+
+
+@pytest.mark.parametrize(
+    ("template", "value"),
+    [
+        ("profile:{user}", "10:30:00"),
+        ("profile:{user}", datetime.time(10, 30)),
+        ("profile:{user!s}", PurePosixPath("10:30:00")),
+    ],
+)
+async def test_value_cannot_add_a_part_to_the_name(
+    locks: LockClient, template: str, value: object
+) -> None:
+    """Otherwise, a request for a profile could read or poison the result of another function."""
+
+    @locks.once(template, result_ttl=60)
+    async def get_profile(user: object) -> str:
+        return "public"
+
+    @locks.once("profile:{user}:30:00", result_ttl=60)
+    async def get_card(user: int) -> str:
+        return "private"
+
+    assert await get_card(10) == "private"
+    assert await get_profile(value) == "public"
+
+
+@pytest.mark.parametrize(
+    ("template", "first", "last", "expected"),
+    [
+        ("n:{a}:{b}", "a/b c", "锁-1", "n:a/b c:锁-1"),
+        ("n:{a}/{b}", "a/b:c", "d/e:f%3A", "n:a%2Fb%3Ac/d/e%3Af%253A"),
+        ("n:{a}-{b}", datetime.date(2030, 1, 2), -1, "n:2030-01-02--1"),
+    ],
+)
+async def test_only_reserved_characters_are_encoded(
+    locks: LockClient, template: str, first: object, last: object, expected: str
+) -> None:
+    async def get_nothing(a: object, b: object) -> None: ...
+
+    await locks.once(template, result_ttl=60)(get_nothing)(first, last)
+    assert (await locks.lock(expected).inspect()).result_ttl_left is not None
 
 
 class Receipt(BaseModel):

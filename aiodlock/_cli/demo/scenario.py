@@ -33,6 +33,7 @@ from aiodlock._cli.demo.locks import LOCK_DESCRIPTIONS, SQL_LOCK_NAMES, TTL_S
 from aiodlock._cli.demo.worker import SHORT_JOB_S, DemoJob, run_demo_worker
 from aiodlock._cli.errors import CommandError, ExitCode
 from aiodlock._cli.terminal import CellStyle, TableCell, format_table, supports_color
+from aiodlock._core.errors import escape_unprintable
 
 NS_PER_S: Final = 1_000_000_000
 _WORKER_COUNT: Final = 4
@@ -119,7 +120,8 @@ def _prepare_demo_redis(url: str, prefix: str) -> Iterator[str]:
     try:
         info = asyncio.run(run(lambda redis: redis.info("server")))
     except CLIENT_ERRORS as error:
-        raise CommandError(f"cannot connect to the server: {error}", ExitCode.UNREACHABLE) from None
+        message = f"cannot connect to the server: {escape_unprintable(str(error))}"
+        raise CommandError(message, ExitCode.UNREACHABLE) from None
     try:
         yield " ".join(detect_product(info))
     finally:
@@ -378,4 +380,5 @@ def is_expected_outcome(
 def _print_paragraph(text: str, bullet: str = "") -> None:
     """Print `text` wrapped to 79 columns. If the progress bar is visible, print above it."""
     indent = " " * len(bullet)
+    text = escape_unprintable(text)  # It can contain the server's name and version.
     print(textwrap.fill(text, 79, initial_indent=bullet, subsequent_indent=indent), flush=True)

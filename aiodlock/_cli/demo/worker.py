@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aiodlock import Lease, LeaseLostError
 from aiodlock._cli.demo.locks import make_lock_factory
+from aiodlock._core.errors import escape_unprintable
 
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection
@@ -53,7 +54,7 @@ def run_demo_worker(lock: str, url: str, prefix: str, pipe: Connection) -> None:
         asyncio.run(_run_jobs(lock, url, prefix, pipe))
     except Exception as error:
         with suppress(OSError):
-            pipe.send(f"{type(error).__name__}: {error}")
+            pipe.send(escape_unprintable(f"{type(error).__name__}: {error}"))
 
 
 async def _run_jobs(name: str, url: str, prefix: str, pipe: Connection) -> None:

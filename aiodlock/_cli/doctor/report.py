@@ -12,6 +12,7 @@ from typing import Final
 from aiodlock._backends.diagnostics import DiagnosticsConfig
 from aiodlock._cli.doctor.catalog import Finding, FindingKind, Severity, get_highest_severity
 from aiodlock._cli.terminal import CellStyle, TableCell, format_table
+from aiodlock._core.errors import escape_unprintable
 
 _HEADER: Final = ("", "check", "result")
 _MAX_WIDTH: Final = 100  # Longer lines are hard to read.
@@ -33,7 +34,7 @@ def format_text(findings: Sequence[Finding], config: DiagnosticsConfig, *, use_c
     has_multiple_servers = len(addresses) > 1
     for address in addresses:
         server_findings = [finding for finding in findings if finding.address == address]
-        lines += [address or "Quorum", ""]
+        lines += [escape_unprintable(address or "Quorum"), ""]
         rows = list(_build_rows(server_findings, width))
         lines += format_table(_HEADER, rows, use_color=use_color)
         lines.append("")
@@ -82,7 +83,7 @@ def _build_rows(findings: Sequence[Finding], width: int) -> Iterator[list[TableC
     text_width = width - severity_width - check_width - 4
     for finding in findings:
         kind = finding.kind
-        result = _escape_unprintable(finding.result)
+        result = escape_unprintable(finding.result)
         lines = textwrap.wrap(result, text_width, break_on_hyphens=False)
         first, *rest = lines or [""]
         yield [TableCell(kind.severity, _STYLES[kind.severity]), kind.check, first]
@@ -90,22 +91,10 @@ def _build_rows(findings: Sequence[Finding], width: int) -> Iterator[list[TableC
             yield ["", "", line]
 
 
-def _escape_unprintable(text: str) -> str:
-    """Escape control characters, so that keys and server errors cannot affect the terminal."""
-    parts = []
-    for char in text:
-        if char.isprintable():
-            parts.append(char)
-        else:
-            quoted = ascii(char)
-            parts.append(quoted[1:-1])
-    return "".join(parts)
-
-
 def _format_explanation(kind: FindingKind, affected: Collection[str], width: int) -> list[str]:
     lines = [f"{kind.severity}: {kind.id} ({kind.check})"]
     if affected:
-        lines += _wrap_labeled("at", ", ".join(affected), width)
+        lines += _wrap_labeled("at", escape_unprintable(", ".join(affected)), width)
     lines += _wrap_labeled("why", kind.why, width)
     lines += _wrap_labeled("fix", kind.fix, width)
     lines.append("")

@@ -182,6 +182,19 @@ async def test_waiter_without_pubsub_permission_does_not_wait_for_a_notification
         assert await lease.release() is True
 
 
+async def test_user_without_write_access_cannot_take_or_break_a_lock(
+    server: LockServer, locks: LockClient
+) -> None:
+    async with (
+        open_acl_client(server, "~*", "&*", "+@all", "-@write") as reader,
+        locks.lock("held") as lease,
+    ):
+        for call in (reader.lock("free").try_acquire, reader.lock("held").break_lock):
+            with pytest.raises(PermissionDeniedError):
+                await call()
+        assert await lease.extend() > 0
+
+
 async def test_permissions_must_match_the_prefix(server: LockServer, redis: Redis) -> None:
     rules = [rule.replace("aiodlock:", "app1:locks:") for rule in MINIMAL_PERMISSIONS]
     async with open_acl_client(server, *rules) as denied:

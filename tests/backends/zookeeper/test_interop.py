@@ -15,7 +15,7 @@ from typing import NamedTuple
 import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import LockTimeout as KazooLockTimeout
-from kazoo.exceptions import NoAuthError
+from kazoo.exceptions import NoAuthError, NotEmptyError
 from kazoo.security import OPEN_ACL_UNSAFE
 
 from aiodlock import LeaseLostError, LockClient, LockTimeoutError, PermissionDeniedError
@@ -190,6 +190,21 @@ async def test_extension_keeps_the_znode_private(
         (znode,) = kazoo.get_children(f"{root}/locks/a")
         with pytest.raises(NoAuthError):
             kazoo.set_acls(f"{root}/locks/a/{znode}", OPEN_ACL_UNSAFE)
+
+
+async def test_stranger_cannot_replace_an_idle_path_of_two_levels(
+    zookeeper: ZooKeeperServer, kazoo: KazooClient
+) -> None:
+    url = f"zookeeper://me:secret@127.0.0.1:{zookeeper.port}/shop/locks"
+    async with LockClient.from_url(url, request_timeout=30) as locks, locks.lock("a"):
+        pass
+    # The server checks the permission first, so it does not matter whether the lock's node is gone.
+    with pytest.raises(NoAuthError):
+        kazoo.delete("/shop/locks")
+    with pytest.raises(NoAuthError):
+        kazoo.set_acls("/shop", OPEN_ACL_UNSAFE)
+    with pytest.raises(NotEmptyError):
+        kazoo.delete("/shop")
 
 
 async def test_extensions_do_not_restart_the_timeout_of_a_kazoo_waiter(

@@ -511,6 +511,21 @@ async def test_tls_verifies_certificate_and_host_name(
             await use("other.test")
 
 
+async def test_client_certificate_is_presented(harness: ZooKeeperHarness, tmp_path: Path) -> None:
+    authority = trustme.CA()
+    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    tls.verify_mode = ssl.CERT_REQUIRED
+    authority.configure_trust(tls)
+    authority.issue_cert("127.0.0.1").configure_cert(tls)
+    authority.cert_pem.write_to_path(tmp_path / "ca")
+    authority.issue_cert("app").private_key_and_cert_chain_pem.write_to_path(tmp_path / "app")
+    query = f"?cacert={tmp_path}/ca&cert={tmp_path}/app&key={tmp_path}/app"
+    async with ChaosProxy(harness.port, tls=tls, is_resp=False) as proxy:
+        url = harness.url_for_port(proxy.port).replace("zookeeper:", "zookeepers:") + query
+        async with LockClient.from_url(url, request_timeout=30) as locks:
+            assert await acquire_and_release(locks) > 0
+
+
 async def test_cli_ls_show_break_wait_and_run(
     harness: ZooKeeperHarness, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
