@@ -241,7 +241,10 @@ ACCEPTED = [
 async def test_template_agrees_with_an_f_string(
     locks: LockClient, front_end: str, value: object
 ) -> None:
-    assert await call_with_template(front_end, locks, "k:{v}", value) == f"k:{value}"
+    text = f"{value}"
+    if front_end == "once":
+        text = text.replace(":", "%3A")  # A time must not add parts to the name.
+    assert await call_with_template(front_end, locks, "k:{v}", value) == f"k:{text}"
 
 
 @pytest.mark.deep
