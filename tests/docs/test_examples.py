@@ -6,6 +6,7 @@ import itertools
 import re
 import shlex
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -62,6 +63,19 @@ async def test_fastapi_service_and_celery_worker_share_a_lock() -> None:
     assert (during, charged) == ("Edit during the charge: 423", "The worker has charged invoice 42")
     assert after.startswith("Edit after the charge: 200 with token ")
     assert int(after.split()[-1]) > int(charging.split()[-1])
+
+
+def test_celery_example_installs_the_dependencies_of_its_broker() -> None:
+    """Without its `redis` extra, Celery lacks `packaging`, which the test environment has."""
+    (command,) = re.findall(r"pip install .*", (EXAMPLES / "fastapi_celery.py").read_text())
+    assert "celery[redis]" in shlex.split(command)
+
+
+async def test_celery_example_fails_if_its_worker_does_not_start(tmp_path: Path) -> None:
+    stop_worker = "import os, sys\nif 'worker' in sys.orig_argv: os._exit(1)"
+    (tmp_path / "sitecustomize.py").write_text(stop_worker)
+    with pytest.raises(AssertionError, match="The Celery worker exited unexpectedly"):
+        await run_example("fastapi_celery.py", PYTHONPATH=str(tmp_path))
 
 
 async def test_second_worker_takes_over_row_from_killed_worker() -> None:
