@@ -1,4 +1,4 @@
-"""Run the patterns of the jobs page for stopping and pausing a job, on two instances."""
+"""Run the patterns of the jobs page for handling errors, and for stopping and pausing a job."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from aiodlock import LockClient
+from aiodlock import Lease, LockClient
 from tests.conftest import MakeClient
 from tests.support.processes.base import extract_code_blocks
 
@@ -36,6 +36,31 @@ def load_example(heading: str, **names: object) -> dict[str, Any]:
     example: dict[str, Any] = {"asyncio": asyncio, "LockClient": LockClient, **names}
     exec(source, example)
     return example
+
+
+@pytest.mark.parametrize(("fault", "expected_runs"), [("error", 1), ("lost lease", 2)])
+async def test_catching_errors_prevents_the_retry_of_only_a_failed_run(
+    locks: LockClient, fault: str, expected_runs: int
+) -> None:
+    runs: list[Lease] = []
+
+    async def send_report(lease: Lease) -> None:
+        runs.append(lease)
+        if fault == "error":
+            raise OSError("the mail server is down")
+        if len(runs) == 1:
+            time.sleep(lease.ttl + 1)  # noqa: ASYNC251
+        lease.check()
+
+    example = load_example("## Failure handling", Lease=Lease, send_report=send_report)
+    # The grace period covers the most recent tick, so the first run starts at once.
+    job = locks.run_job(
+        "report", example["try_to_send_report"], cron="0 3 * * *", misfire_grace=2 * 86400
+    )
+    with contextlib.suppress(TimeoutError):
+        await asyncio.wait_for(job, 60)
+    ticks = [lease.scheduled_at for lease in runs]
+    assert ticks.count(ticks[0]) == expected_runs
 
 
 async def test_run_that_catches_its_cancellation_is_repeated(make_client: MakeClient) -> None:
