@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from pathlib import Path
 from typing import Any
 
 import asyncpg
@@ -28,7 +29,11 @@ def test_invalid_url_is_rejected_without_leaking_secrets(rest: str) -> None:
     assert "secret" not in str(error.value)
 
 
-def test_service_parameter_requires_asyncpg_0_31(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_service_parameter_requires_asyncpg_0_31(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / "services").write_text("[shop]")
+    monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
     monkeypatch.setattr("asyncpg.__version__", "0.31.0")
     LockClient.from_url("postgresql://?service=shop")
     monkeypatch.setattr("asyncpg.__version__", "0.30.0")
