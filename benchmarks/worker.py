@@ -1,4 +1,4 @@
-"""Worker process that runs one workload: `python -m benchmarks.worker <config as JSON>`.
+"""Worker process that runs one workload: `WORKER_CONFIG=<JSON> python -m benchmarks.worker`.
 
 The worker prints `ready`, waits for `go`, runs the workload, prints `done`, waits for `end` and
 prints its result as JSON.
@@ -51,4 +51,4 @@ def main(config_json: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(os.environ["WORKER_CONFIG"])

@@ -69,8 +69,12 @@ class WorkerProcess:
         self._process = await asyncio.create_subprocess_exec(
             *_build_command(self._config),
             cwd=ROOT,
-            # Allow bytecode caching, or each of the hundreds of workers recompiles its imports.
-            env={**os.environ, "PYTHONDONTWRITEBYTECODE": ""},
+            env={
+                **os.environ,
+                # Allow bytecode caching, or each of the hundreds of workers recompiles its imports.
+                "PYTHONDONTWRITEBYTECODE": "",
+                "WORKER_CONFIG": self._config.to_json(),  # It may contain a password.
+            },
             stdin=PIPE,
             stdout=PIPE,
             stderr=self._stderr,
@@ -127,7 +131,7 @@ class WorkerProcess:
 def _build_command(config: WorkerConfig) -> list[str]:
     spec = CLIENTS[config.client]
     if not spec.is_node:
-        return [sys.executable, "-m", "benchmarks.worker", config.to_json()]
+        return [sys.executable, "-m", "benchmarks.worker"]
     assert spec.isolation is not None
     program = Path(__file__).parents[1] / "adapters" / spec.module
     return [

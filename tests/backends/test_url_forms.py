@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
+import asyncpg
 import pydantic
 import pytest
 import sqlalchemy
@@ -72,10 +73,12 @@ async def places() -> AsyncIterator[dict[str, Any]]:
         secure_sentinel = await start(SentinelServer(tls_port, login, *secure_options))
         cluster = await start(start_cluster(node_options=lambda: tls_options("cluster_tls")))
         postgres = await start(postgres_server("-c", f"unix_socket_directories={values['cloud']}"))
+        admin = await asyncpg.connect(postgres.url)
+        stack.push_async_callback(admin.close)
+        await admin.execute(f"CREATE USER app SUPERUSER PASSWORD '{SECRET}'")
+        await admin.execute("CREATE USER symbols SUPERUSER PASSWORD '[s3@cret]'")
         pem_settings = (f"client_tls_{what}_file = {values['pem']}" for what in ("key", "cert"))
-        pooler = await start(
-            PgBouncer(postgres.port, "client_tls_sslmode = require", *pem_settings)
-        )
+        pooler = await start(PgBouncer(postgres.url, "client_tls_sslmode = require", *pem_settings))
         servers = {
             "redis": redis,
             "sentinel": sentinel,
@@ -159,10 +162,13 @@ FORMS = {
     "Cluster database": ("redis+cluster://:s3cret@{cluster}/1", "only database 0"),
     "Cluster CA without TLS": ("redis+cluster://a?ssl_ca_certs={ca}", "'ssl_ca_certs' parameter"),
     # PostgreSQL.
-    "Cloud SQL": ("postgresql://postgres:s3cret@/postgres?host={cloud}&port={pg_port}", CONNECTS),
-    "Cloud SQL, Prisma": ("postgresql://postgres@nowhere:{pg_port}/?host={cloud}", CONNECTS),
+    "Cloud SQL": ("postgresql://app:s3cret@/postgres?host={cloud}&port={pg_port}", CONNECTS),
+    "Cloud SQL, Prisma": (
+        "postgresql://app:s3cret@nowhere:{pg_port}/postgres?host={cloud}",
+        CONNECTS,
+    ),
     "Cloud SQL, pg8000": (
-        "postgresql+pg8000://postgres@/postgres?unix_sock={cloud}/.s.PGSQL.{pg_port}",
+        "postgresql+pg8000://app:s3cret@/postgres?unix_sock={cloud}/.s.PGSQL.{pg_port}",
         CONNECTS,
     ),
     "Neon": ("postgresql://{pg_tls}/postgres?sslmode=require&channel_binding=require", CONNECTS),
@@ -173,23 +179,23 @@ FORMS = {
     ),
     "RDS": ("postgresql://{pg_tls}/postgres?sslmode=verify-full&sslrootcert={ca}", CONNECTS),
     "system authorities": ("postgresql://{pg_tls}/postgres?sslrootcert=system", CONNECTS),
-    "Heroku Postgres": ("postgres://postgres:s3cret@{pg}/postgres", CONNECTS),
+    "Heroku Postgres": ("postgres://app:s3cret@{pg}/postgres", CONNECTS),
     "node-postgres": ("postgres://app:s3cret@h/db?sslmode=no-verify", "'sslmode' parameter"),
     "Azure Postgres": ("host=h user=app password=s3cret sslmode=require", "start with a scheme"),
     "SQLAlchemy asyncpg": ("postgresql+asyncpg://{pg_tls}/postgres?ssl=require", CONNECTS),
-    "SQLAlchemy psycopg": ("postgresql+psycopg_async://postgres:[s3@cret]@{pg}/", CONNECTS),
+    "SQLAlchemy psycopg": ("postgresql+psycopg_async://symbols:[s3@cret]@{pg}/postgres", CONNECTS),
     "SQLAlchemy str()": ("postgresql://app:***@h/db", "password is masked"),
     "SQLAlchemy MySQL": ("mysql+aiomysql://app:s3cret@h/db", "scheme 'mysql+aiomysql'"),
-    "Prisma": ("postgresql://postgres@{pg}/postgres?schema=public&connection_limit=5", CONNECTS),
+    "Prisma": ("postgresql://app:s3cret@{pg}/postgres?schema=public&connection_limit=5", CONNECTS),
     "Prisma TLS": ("postgresql://app:s3cret@h/db?sslaccept=strict", "'sslaccept' parameter"),
     "JDBC": ("jdbc:postgresql://{pooler}/postgres?user=app&password=se/cret&ssl=true", CONNECTS),
     "JDBC factory": ("jdbc:postgresql://h/db?password=s3cret&sslfactory=x", "'sslfactory' param"),
     "libpq defaults": (
-        "postgresql://postgres@{pg}/postgres?channel_binding=disable&gssencmode=disable\n",
+        "postgresql://app:s3cret@{pg}/postgres?channel_binding=disable&gssencmode=disable\n",
         CONNECTS,
     ),
     "libpq features turned off": (
-        "postgresql://postgres@{pg}/postgres?sslcompression=0&gssdelegation=0&replication=false",
+        "postgresql://app:s3cret@{pg}/postgres?sslcompression=0&gssdelegation=0&replication=false",
         CONNECTS,
     ),
     "compression": ("postgresql://app:s3cret@h/db?sslcompression=1", "'sslcompression' parameter"),
@@ -351,7 +357,7 @@ async def test_replacing_channel_binding_is_logged_once(
             "'sentinel_password'",
         ),
         (
-            "postgresql://postgres@{pg}/?options=-c%20colour=red",
+            "postgresql://app:s3cret@{pg}/postgres?options=-c%20colour=red",
             PermissionDeniedError,
             "from the URL",
         ),
@@ -361,7 +367,7 @@ async def test_replacing_channel_binding_is_logged_once(
             "from the URL",
         ),
         ("redis://:s3cret@{tls}", ServerUnreachableError, "TLS"),
-        ("postgresql://postgres@{pg}/?sslmode=require", ServerUnreachableError, "SSL"),
+        ("postgresql://app:s3cret@{pg}/postgres?sslmode=require", ServerUnreachableError, "SSL"),
         ("etcds://{etcd}", ServerUnreachableError, "TLS"),
     ],
 )
@@ -406,7 +412,7 @@ async def test_commands_mention_tls_if_the_port_does_not_use_it(
     ("server", "template"),
     [
         ("redis", "redis://:s3cret@{}?socket_connect_timeout=30"),
-        ("pg", "postgresql://postgres@{}/postgres?connect_timeout=30"),
+        ("pg", "postgresql://app:s3cret@{}/postgres?connect_timeout=30"),
         ("etcd", "etcd://{}?connect_timeout=30"),
         ("zk", "zookeeper://{}?connect_timeout=30"),
     ],
@@ -437,7 +443,7 @@ async def test_doctor_waits_for_the_connect_timeout_in_the_url(
         "redis": "redis://:s3cret@{}?socket_connect_timeout=30",
         "sentinel": "redis+sentinel://:s3cret@{}/locks?socket_connect_timeout=30&" + LOGIN,
         "cluster": "redis+cluster://{}?socket_connect_timeout=30",
-        "pg": "postgresql://postgres@{}/postgres?connect_timeout=30",
+        "pg": "postgresql://app:s3cret@{}/postgres?connect_timeout=30",
         "etcd": "etcd://{}?connect_timeout=30",
         "zk": "zookeeper://{}?connect_timeout=30",
     }

@@ -1,6 +1,6 @@
 """A worker process whose tasks contend for locks, each in a different style.
 
-Run as `python -m tests.chaos.worker <config as JSON>`. The worker reads commands from stdin:
+Run as `WORKER_CONFIG=<JSON> python -m tests.chaos.worker`. The worker reads commands from stdin:
 
 - `cancel`: For `CANCEL_STORM_S`, cancel every attempt at a random point.
 - `hold <time in ns>`: Every critical section with automatic extension lasts at least until then.
@@ -289,7 +289,7 @@ def lease_deadline_ns(lease: Lease) -> int:
 
 
 def main() -> None:
-    config = WorkerConfig.from_json(sys.argv[1])
+    config = WorkerConfig.from_json(os.environ["WORKER_CONFIG"])
     writer = JournalWriter(journal_path(Path(config.folder), config.number))
 
     def log_unraisable(unraisable: Any) -> None:

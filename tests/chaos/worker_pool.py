@@ -38,7 +38,8 @@ class ChaosWorker:
         self._offset = 0
         with self._path.with_suffix(".stderr").open("wb") as stderr:
             self._process = subprocess.Popen(
-                [sys.executable, "-W", "error", "-m", "tests.chaos.worker", config.to_json()],
+                [sys.executable, "-W", "error", "-m", "tests.chaos.worker"],
+                env=os.environ | {"WORKER_CONFIG": config.to_json()},  # It may contain a password.
                 stdin=subprocess.PIPE,
                 stdout=stderr,
                 stderr=stderr,

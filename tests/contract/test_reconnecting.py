@@ -10,7 +10,6 @@ import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any, Final
 
 import pytest
@@ -167,9 +166,6 @@ class Postgres(Deployment):
         self.admin = await asyncpg.connect(self.servers[0].url)
         self.callback(self.admin.terminate)
         await self.admin.execute(f"CREATE ROLE {USER} LOGIN SUPERUSER")
-        rules = Path(await self.admin.fetchval("SHOW hba_file"))
-        rules.write_text(f"host all {USER} all scram-sha-256\n{rules.read_text()}")  # noqa: ASYNC240
-        await self.admin.execute("SELECT pg_reload_conf()")
 
     async def set_password(self, password: str) -> None:
         await self.admin.execute(f"ALTER ROLE {USER} PASSWORD '{password}'")

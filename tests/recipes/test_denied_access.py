@@ -27,7 +27,7 @@ class Account(NamedTuple):
 @pytest.fixture(scope="module")
 def postgres_url() -> Iterator[str]:
     with postgres_server() as server:
-        yield f"postgresql://postgres@127.0.0.1:{server.port}/postgres"
+        yield server.url
 
 
 @pytest.fixture(params=["redis", pytest.param("postgresql", marks=pytest.mark.deep)])
@@ -47,10 +47,12 @@ async def account(
             import asyncpg
 
             admin_url = request.getfixturevalue("postgres_url")
-            url = admin_url.replace("postgres@", "app@")
+            url = "postgresql://app:pw@" + admin_url.partition("@")[2]
             database = await asyncpg.connect(admin_url)
             stack.push_async_callback(database.close)
-            await database.execute("DROP ROLE IF EXISTS app; CREATE ROLE app SUPERUSER")
+            await database.execute(
+                "DROP ROLE IF EXISTS app; CREATE ROLE app SUPERUSER PASSWORD 'pw'"
+            )
 
             async def set_enabled(enabled: bool) -> None:
                 await database.execute(f"ALTER ROLE app {'LOGIN' if enabled else 'NOLOGIN'}")

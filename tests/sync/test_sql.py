@@ -41,6 +41,7 @@ class Database(NamedTuple):
 def configure_django(postgres: LockServer) -> None:
     url = urlsplit(postgres.url)
     default = {"HOST": url.hostname, "PORT": url.port, "USER": url.username, "NAME": url.path[1:]}
+    default["PASSWORD"] = url.password
     settings.configure(
         DATABASES={
             "default": {"ENGINE": "django.db.backends.postgresql", **default},

@@ -41,7 +41,7 @@ async def start_rejecting_host(pg: PostgresHarness, sqlstate: str) -> str:
 
 async def acquire_at(pg: PostgresHarness, *hosts: str, user: str = "postgres") -> None:
     locks = await pg.new_client_from_url(
-        f"postgresql://{user}@{','.join(hosts)}/postgres?sslmode=disable"
+        f"postgresql://{user}:{pg.password}@{','.join(hosts)}/postgres?sslmode=disable"
     )
     async with locks.lock("a", wait_timeout=0):
         assert await pg.get_value("a")
@@ -129,9 +129,10 @@ async def test_client_leaves_a_server_that_became_read_only(pg: PostgresHarness)
     """Like a DNS name, the proxy sends only new connections to the new primary."""
     locks, network = await pg.new_proxied_client()
     old = await pg.enter_async_context(postgres_server())
+    admin = await pg.connect(old.url)
+    await admin.execute(f"ALTER ROLE postgres PASSWORD '{pg.password}'")
     network.proxy.server_port = old.port
     await (await locks.lock("a").acquire()).release()
-    admin = await pg.connect(old.url)
     await admin.execute("ALTER SYSTEM SET default_transaction_read_only = on")
     await admin.execute("SELECT pg_reload_conf()")
 

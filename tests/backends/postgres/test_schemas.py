@@ -43,7 +43,7 @@ async def test_client_keeps_its_schema_after_reconnecting(pg: PostgresHarness) -
 
 
 async def test_settings_do_not_leak_through_pooler(pg: PostgresHarness) -> None:
-    pooler = await pg.enter_async_context(PgBouncer(pg.port, "default_pool_size = 1"))
+    pooler = await pg.enter_async_context(PgBouncer(pg.url, "default_pool_size = 1"))
     application = await pg.connect(pooler.url)
     async with (await pg.new_client_from_url(pooler.url)).lock("a") as lease:
         await application.execute(f"SET search_path = {OTHER_SCHEMA}")

@@ -19,7 +19,8 @@ from tests.support.servers.redis import module_fixture
 pytestmark = pytest.mark.deep
 
 HBA_LINES = """
-hostssl   all postgres,unknown all trust
+hostssl   all postgres         all scram-sha-256
+hostssl   all unknown          all trust
 hostssl   all tls_only         all scram-sha-256
 hostnossl all plain_only       all scram-sha-256
 host      all either           all scram-sha-256
@@ -37,10 +38,10 @@ needs_asyncpg_0_32 = pytest.mark.skipif(
 
 @module_fixture
 async def tls_server(postgres: LockServer) -> AsyncIterator[LockServer]:
-    async with PostgresHarness(postgres.port) as harness:
+    async with PostgresHarness(postgres) as harness:
         if not await (await harness.connect()).fetchval("SHOW ssl_library"):
             pytest.skip("this PostgreSQL build has no TLS support")
-    async with TlsPostgres(HBA_LINES) as server, PostgresHarness(server.port) as harness:
+    async with TlsPostgres(HBA_LINES) as server, PostgresHarness(server) as harness:
         admin = await harness.connect(server.url)
         for role in ("tls_only", "plain_only", "either"):
             await admin.execute(f"CREATE USER {role} SUPERUSER PASSWORD 'secret'")
@@ -95,7 +96,7 @@ async def test_full_server_is_not_a_denial(pg: PostgresHarness) -> None:
     occupant = await pg.connect(server.url)
     proxy = await start_proxy(pg, server)
     second_login = proxy.delay_requests(0.2, PLAIN_LOGIN)
-    url = f"postgresql://postgres@127.0.0.1:{proxy.port}/postgres"
+    url = server.url.replace(f":{server.port}/", f":{proxy.port}/")
     acquiring = asyncio.create_task(acquire_at(pg, url))
     await asyncio.wait_for(second_login.exhausted.wait(), HANG_TIMEOUT_S)
     await occupant.close()

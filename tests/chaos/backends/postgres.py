@@ -52,8 +52,8 @@ class SynchronousPair(Deployment):
         self.standby = await self.enter_async_context(ReplicatedPostgres(self.primary))
         self.servers = [self.primary, self.standby]
         self.callback(self._close_probe_connection)
-        url = "postgresql://postgres@{hosts}/postgres?sslmode=disable"
-        return ClientConfig(url, [server.port for server in self.servers])
+        url = self.primary.url.replace(f"127.0.0.1:{self.primary.port}", "{hosts}")
+        return ClientConfig(f"{url}?sslmode=disable", [server.port for server in self.servers])
 
     async def get_leader(self) -> LockServer:
         return self.primary
@@ -85,7 +85,7 @@ class SynchronousPair(Deployment):
             self._probe_connection = None
 
     async def find_leftovers(self) -> list[str]:
-        async with PostgresHarness(self.primary.port) as harness:
+        async with PostgresHarness(self.primary) as harness:
             harness.admin = await harness.connect()
             return await harness.leftovers(ignore_tombstones=True)
 

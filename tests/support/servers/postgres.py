@@ -24,13 +24,21 @@ class ReplicatedPostgres(_PostgresServer):
     def __init__(self, primary: ReplicatedPostgres | None = None) -> None:
         super().__init__(*_SETTINGS)
         self._first_primary = primary
+        if primary is not None:
+            self._password = primary._password
 
     def copy_from(self, primary: ReplicatedPostgres) -> None:
         """Replace the data of this stopped server, so that it starts as a standby."""
         shutil.rmtree(self._data_dir, ignore_errors=True)
+        passfile = self._data_dir.parent / "passfile"
+        passfile.write_text(f"*:*:*:*:{self._password}")
+        passfile.chmod(0o600)  # libpq ignores a file that other users can read.
+        if self._user is not None:
+            shutil.chown(passfile, self._user)
+        source = f"host=127.0.0.1 port={primary.port} user=postgres passfile='{passfile}'"
         self._run_program(
             "pg_basebackup",
-            *(f"--dbname={primary.url}", f"--pgdata={self._data_dir}", "--wal-method=fetch"),
+            *(f"--dbname={source}", f"--pgdata={self._data_dir}", "--wal-method=fetch"),
             *("--checkpoint=fast", "--no-sync", "--no-manifest"),
         )
         (self._data_dir / "standby.signal").touch()
