@@ -155,6 +155,7 @@ def run_main(*argv: str) -> int:
     """Call the CLI's `main` and return its exit code, including one from `SystemExit`."""
     logger = logging.getLogger("aiodlock")
     handlers, level = list(logger.handlers), logger.level
+    stderr = sys.stderr
     try:
         return main(argv)
     except SystemExit as exit_:
@@ -164,6 +165,7 @@ def run_main(*argv: str) -> int:
         # test, so each later record would block the loop while printing a long logging error.
         logger.handlers[:] = handlers
         logger.setLevel(level)
+        sys.stderr = stderr  # `run` replaces it.
 
 
 def get_lock_names(listing: Any) -> list[str]:

@@ -239,8 +239,10 @@ def _run(args: argparse.Namespace) -> int:
     except (TypeError, ValueError) as error:
         raise UsageError(str(error)) from None
     from aiodlock._cli.run.signals import interrupt_process_group
+    from aiodlock._cli.run.stderr import write_stderr_in_background
     from aiodlock._cli.run.supervisor import run_command_with_lock, run_periodically
 
+    stderr_writer = write_stderr_in_background()
     if isinstance(target, Lock):
         run = run_command_with_lock(client, target, command)
     else:
@@ -253,6 +255,7 @@ def _run(args: argparse.Namespace) -> int:
     except LockError as error:
         raise to_command_error(error, get_urls(args)) from None
     if code == _EXIT_INTERRUPTED:
+        stderr_writer.wait_before_exit()  # Dying of SIGINT skips the exit handlers.
         interrupt_process_group()
     return code
 
