@@ -5,13 +5,14 @@ test_run_timing.py tests the time limits on the virtual clock.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import shlex
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from unittest import mock
 
@@ -22,9 +23,10 @@ from aiodlock.testing import LockServer
 from tests.cli.test_run import KEY, RUN_COMMAND, wait_until_extended
 from tests.cli.test_run_terminal import CTRL_C
 from tests.support.cli_runner import PseudoTerminal
-from tests.support.internals import _run_leftovers
+from tests.support.internals import SignalHandler, _run_leftovers, _run_process
 from tests.support.polling import wait_until
 from tests.support.processes.cli_run import (
+    RUN_TIMEOUT_S,
     SHORT_TTL,
     CliRunProcess,
     get_process_state,
@@ -229,6 +231,90 @@ async def test_second_ctrl_c_kills_a_background_job(server: LockServer, worker: 
         await terminal.expect("prompt>")
         assert "gave up waiting" not in terminal.output
         await worker.wait_killed()
+
+
+@pytest.mark.parametrize(("name", "key"), [("INT", CTRL_C), ("QUIT", b"\x1c")], ids=["INT", "QUIT"])
+async def test_ignored_key_is_not_an_interruption(
+    server: LockServer, worker: Worker, name: str, key: bytes
+) -> None:
+    ignoring = ("sh", "-c", f'trap "" {name}; exec "$@"', "sh")
+    arguments = worker.build_arguments("{worker} >/dev/null & read line; sleep 0.2")
+    async with PseudoTerminal(server.url, *ignoring, *RUN_COMMAND, *arguments) as terminal:
+        await worker.wait_started()
+        terminal.send_keys(key)
+        await terminal.expect("^")
+        terminal.send_keys(b"\n")
+        assert await terminal.wait_for_exit() == 0
+        assert WAITING_MESSAGE not in terminal.output
+        assert is_alive(worker.pid)
+
+
+@contextlib.asynccontextmanager
+async def interrupt_in_process(
+    worker: Worker, caplog: pytest.LogCaptureFixture, signum: signal.Signals = signal.SIGTERM
+) -> AsyncIterator[_run_process.ChildProcess]:
+    """Forward `signum` to a script that then exits with 3, and yield during the wait."""
+    script = "trap 'exit 3' HUP INT QUIT TERM; {worker} >/dev/null & wait"
+    _, _, *command = worker.build_arguments(script)
+    with SignalHandler() as signals:
+        async with (
+            asyncio.timeout(RUN_TIMEOUT_S),
+            _run_process.spawn_child(command, os.environ, signals, lambda: True) as child,
+        ):
+            await worker.wait_started()
+            child.handle_signal(signum)
+            await wait_until(lambda: WAITING_MESSAGE in caplog.text or child.exit_status.done())
+            assert WAITING_MESSAGE in caplog.text
+            yield child
+
+
+@pytest.mark.parametrize("name", ["SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM"])
+async def test_each_forwarded_shutdown_signal_is_an_interruption(
+    worker: Worker, caplog: pytest.LogCaptureFixture, name: str
+) -> None:
+    async with interrupt_in_process(worker, caplog, signal.Signals[name]) as child:
+        worker.finish()
+        assert await child.exit_status == 3
+        assert worker.has_finished
+
+
+async def test_process_group_is_killed_when_the_wait_ends(
+    worker: Worker, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_run_leftovers, "STOP_GRACE_S", 0.6)
+    async with interrupt_in_process(worker, caplog) as child:
+        assert await child.exit_status == 3
+        assert "gave up waiting" in caplog.text
+        await worker.wait_killed()
+
+
+async def test_other_signals_do_not_end_the_wait(
+    worker: Worker, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with interrupt_in_process(worker, caplog) as child:
+        for name in ("WINCH", "TSTP", "CONT", "CHLD", "USR1", "USR2", "ALRM"):
+            child.handle_signal(signal.Signals[f"SIG{name}"])
+        worker.finish()
+        assert await child.exit_status == 3
+        assert worker.has_finished
+
+
+async def test_monitor_is_told_to_forget_the_pid_of_an_exited_command(
+    worker: Worker, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Otherwise, the monitor could kill an unrelated process that reuses the PID."""
+    monitor = _run_process.ParentMonitor
+    with mock.patch.object(monitor, "watch", autospec=True, side_effect=monitor.watch) as watch:
+        async with interrupt_in_process(worker, caplog):
+            watch.assert_called_with(mock.ANY, 0)
+
+
+def test_monitor_spares_a_forgotten_pid() -> None:
+    monitor = [sys.executable, "-I", "-S", _run_process._MONITOR_SCRIPT]
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as bystander:
+        pids = b"%d\n0\n" % bystander.pid
+        ended = subprocess.run(monitor, check=False, input=pids, process_group=0)
+    assert (ended.returncode, bystander.returncode) == (-signal.SIGKILL, 0)
 
 
 @pytest.mark.parametrize("function", ["_list_from_proc", "_list_from_ps"])
