@@ -154,22 +154,22 @@ async def test_reader_that_has_exited_does_not_change_the_exit_code(
         assert await run.wait() == 7
 
 
-class UnawaitedEvent(threading.Event):
-    def wait(self, timeout: float | None = None) -> bool:
-        raise AssertionError("A write to a full pipe must not wait at all")
-
-
 @pytest.mark.parametrize("is_blocking", [True, False])
 async def test_stalled_reader_gets_only_the_latest_messages(pipe: Pipe, is_blocking: bool) -> None:
     pipe.fill()
     os.set_blocking(pipe.writer.fileno(), is_blocking)
     writer = _run_stderr.BackgroundWriter(pipe.writer)
-    with mock.patch.object(_run_stderr, "threading", mock.Mock(Event=UnawaitedEvent)):
+
+    class Event(threading.Event):
+        wait = mock.Mock()
+
+    with mock.patch.object(_run_stderr, "threading", mock.Mock(Event=Event)):
         for number in range(3000):
             writer.write(b"%d\n" % number)
     lines = await pipe.read_lines("2999\n")
     assert lines[-1000:] == [str(number) for number in range(2000, 3000)]
     assert len(lines) <= 1001  # The thread may have taken one from the queue.
+    Event.wait.assert_not_called()  # Even a brief wait could delay SIGKILL past the expiry.
 
 
 def test_message_is_written_before_the_caller_continues(
@@ -182,6 +182,7 @@ def test_message_is_written_before_the_caller_continues(
         for _ in range(100):
             writer.write(b"a")
             log.write(b"b")
+        writer.wait_before_exit()
     assert (tmp_path / "log").read_text() == "ab" * 100
 
 
