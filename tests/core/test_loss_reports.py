@@ -10,8 +10,10 @@ import asyncio
 import contextlib
 import functools
 import itertools
+import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
+from unittest import mock
 
 import pytest
 from fastapi import BackgroundTasks, FastAPI
@@ -21,17 +23,19 @@ from redis import Redis as BlockingRedis
 from redis.asyncio import Redis
 
 import aiodlock.sync
-from aiodlock import Lease, LeaseLostError, LockClient
+from aiodlock import Lease, LeaseLostError, Lock, LockClient
 from aiodlock.fastapi import Locked, install
 from aiodlock.otel import OtelObserver
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.core.test_names import get
 from tests.support.holders import warm_up
-from tests.support.polling import wait_for_cancellation
+from tests.support.internals import get_controller
+from tests.support.polling import block_until, wait_for_cancellation
 from tests.support.proxy import ChaosProxy
 from tests.support.recorder import RecordingObserver
 from tests.support.redis.traffic import drop_script_replies, logged_warnings
+from tests.support.timing import assert_elapsed
 from tests.support.virtual.loop import VirtualLoop
 
 NAME = "g:x"
@@ -310,6 +314,90 @@ async def test_loss_is_reported_once(
 ) -> None:
     await Cell(observed, redis, proxy, way).run(front_end)
     await observed.aclose()
+    assert reports.count() == (1, 1, 1)
+
+
+async def acquire_and_expire(lock: Lock) -> Lease:
+    """Return a lease whose deadline has passed unnoticed, and which the server still has."""
+    lease = await lock.acquire()
+    await lease.extend(10 * TTL_S)
+    get_controller(lease)._machine.deadline -= 10 * TTL_S
+    return lease
+
+
+@pytest.mark.parametrize("is_noticed", [False, True])
+@pytest.mark.parametrize(
+    ("method", "options"),
+    [("lock", {}), ("lock", {"reentrant": True}), ("read_lock", {}), ("semaphore", {"permits": 2})],
+)
+async def test_expired_lease_is_refused_and_released(
+    observed: LockClient, reports: Reports, method: str, options: dict[str, Any], is_noticed: bool
+) -> None:
+    lock = getattr(observed, method)(NAME, **options)
+    lease = await acquire_and_expire(lock)
+    if is_noticed:
+        with pytest.raises(LeaseLostError):
+            lease.check()
+    for _ in range(2):
+        with pytest.raises(LeaseLostError):
+            async with lease:
+                pytest.fail("the body ran")
+    await asyncio.sleep(0.01)
+    assert not (await lock.inspect()).held
+    assert reports.count() == (1, 1, 1)
+
+
+async def test_multi_lock_refuses_an_expired_lease_and_releases_all(
+    observed: LockClient, redis: Redis, reports: Reports, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The process is paused just after it has acquired the second of three locks."""
+    leases = [
+        await observed.lock("a").acquire(),
+        await acquire_and_expire(observed.lock(NAME)),
+    ]
+    monkeypatch.setattr(Lock, "acquire", mock.AsyncMock(side_effect=leases))
+    with pytest.raises(LeaseLostError, match=NAME):
+        async with observed.multi_lock("a", NAME, "z"):
+            pytest.fail("the body ran")
+    await asyncio.sleep(0.01)
+    assert await redis.exists("aiodlock:{a}", f"aiodlock:{{{NAME}}}") == 0
+    assert reports.count() == (1, 1, 1)
+
+
+async def test_refused_entry_stops_the_open_block_and_leaves_the_release_to_it(
+    observed: LockClient, redis: Redis, reports: Reports
+) -> None:
+    lease = await observed.lock(NAME).acquire()
+
+    async def hold() -> None:
+        async with lease:
+            try:
+                await asyncio.sleep(TTL_S)
+            finally:
+                await asyncio.sleep(0.1)
+                assert await redis.exists(f"aiodlock:{{{NAME}}}")
+
+    holder = asyncio.create_task(hold())
+    await asyncio.sleep(0)
+    get_controller(lease)._machine.deadline -= TTL_S
+    with pytest.raises(LeaseLostError):
+        async with lease:
+            pytest.fail("the body ran")
+    refused_at = time.monotonic()
+    with pytest.raises(LeaseLostError):
+        await holder
+    assert_elapsed(refused_at, 0.1)
+    assert reports.count() == (1, 1, 1)
+
+
+def test_blocking_client_refuses_an_expired_lease(server: LockServer, reports: Reports) -> None:
+    with aiodlock.sync.LockClient.from_url(server.url, observer=reports.observers) as locks:
+        lock = locks.lock(NAME, ttl=600)
+        lease = lock.acquire(wait_timeout=30)
+        get_controller(lease._async_lease)._machine.deadline -= 600
+        with pytest.raises(LeaseLostError), lease:
+            pytest.fail("the body ran")
+        block_until(lambda: not lock.inspect().held)
     assert reports.count() == (1, 1, 1)
 
 
