@@ -268,7 +268,8 @@ class LockClient:
             TypeError: An option has the wrong type, or the decorated function is async or a
                 generator. The body of such a function would run after the lock is released. Also
                 raised for an object other than a function, such as a Celery task. A call raises it
-                if a template field has a type that `aiodlock.LockClient.locked` does not allow.
+                if the function returns a coroutine, or if a template field has a type that
+                `aiodlock.LockClient.locked` does not allow.
             ValueError: A template field is not a parameter of the decorated function, or an option
                 is out of range.
         """
