@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from contextlib import AsyncExitStack
+from typing import Any
 
 import pytest
 
-from aiodlock import LeaseLostError, LockClient, LostReason
+from aiodlock import Lease, LeaseLostError, LockClient, LostReason
 from aiodlock.testing import LockServer
 from tests.backends.redis.test_sentinel_failover import SentinelDeployment
 from tests.conftest import MakeClient
@@ -20,13 +22,48 @@ from tests.support.holders import (
     warm_up,
     watchdog_task_names,
 )
-from tests.support.internals import Watchdog
+from tests.support.internals import RedisBackend, TransientError, Watchdog
 from tests.support.proxy import ChaosProxy
 from tests.support.recorder import RecordingObserver
 from tests.support.timing import assert_elapsed
 from tests.support.virtual.loop import VirtualLoop
 
 CHECK_DELAY_S = 0.05
+
+
+class Extensions:
+    """Counts the attempts to extend each lease. Those for names that start with "dead" fail."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.attempts: Counter[str] = Counter()
+        self.delay_s = 0.0
+        extend = RedisBackend.extend
+
+        async def extend_or_fail(backend: RedisBackend, leases: Any, **options: Any) -> list[Any]:
+            self.attempts.update(lease.name for lease in leases)
+            await asyncio.sleep(self.delay_s)
+            replies = await extend(backend, leases, **options)
+            return [
+                TransientError("the node is down") if lease.name.startswith("dead") else reply
+                for lease, reply in zip(leases, replies, strict=True)
+            ]
+
+        monkeypatch.setattr(RedisBackend, "extend", extend_or_fail)
+
+
+@pytest.fixture
+def extensions(monkeypatch: pytest.MonkeyPatch) -> Extensions:
+    return Extensions(monkeypatch)
+
+
+@pytest.fixture
+def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Check two leases in each step, so that a test needs only a few."""
+    monkeypatch.setattr("aiodlock._core.watchdog._LEASES_PER_CHECK_STEP", 2)
+
+
+async def acquire_many(locks: LockClient, prefix: str, count: int, ttl: float = 600) -> list[Lease]:
+    return [await locks.lock(f"{prefix}{i}", ttl=ttl).acquire() for i in range(count)]
 
 
 @pytest.mark.parametrize("held_s", [0, 1])
@@ -113,6 +150,89 @@ async def test_many_leases_are_checked_one_batch_at_a_time(
     assert all(lease.remaining > 29 for lease in leases)
     assert all(await asyncio.gather(*(lease.release() for lease in leases)))
     assert not caplog.messages
+
+
+@pytest.mark.usefixtures("small_steps")
+@pytest.mark.parametrize(("delay_s", "retried"), [(0, 2), (0.05, 6)])
+async def test_check_pauses_while_its_extensions_fail(
+    make_client: MakeClient, proxy: ChaosProxy, extensions: Extensions, delay_s: float, retried: int
+) -> None:
+    """A failure can take longer than a step, and further drops must not resume the check."""
+    extensions.delay_s = delay_s
+    async with make_client(proxy.url) as locks:
+        leases = await acquire_many(locks, "dead", 20)
+        for _ in range(3):
+            assert proxy.kill_connections() == 1
+            await asyncio.sleep(2)
+        assert len(extensions.attempts) == retried
+        assert all(lease.is_held for lease in leases)
+    assert not find_timers(Watchdog)
+
+
+@pytest.mark.usefixtures("small_steps")
+async def test_paused_check_resumes_when_the_retried_leases_expire(
+    make_client: MakeClient, proxy: ChaosProxy, extensions: Extensions
+) -> None:
+    async with make_client(proxy.url) as locks:
+        dead = await acquire_many(locks, "dead", 2, ttl=3)
+        healthy = await acquire_many(locks, "healthy", 6)
+        proxy.kill_connections()
+        await dead[-1].wait_lost()
+        await asyncio.sleep(0.1)
+        assert [extensions.attempts[lease.name] for lease in healthy] == [1] * 6
+
+
+async def test_failing_lease_does_not_pause_the_check_of_a_few_others(
+    make_client: MakeClient, proxy: ChaosProxy, extensions: Extensions
+) -> None:
+    async with make_client(proxy.url) as locks:
+        leases = [await locks.lock(name).acquire() for name in ("dead", "healthy")]
+        for _ in range(2):
+            proxy.kill_connections()
+            await asyncio.sleep(2)
+        assert extensions.attempts["healthy"] == 2
+        assert [lease.state for lease in leases] == ["at_risk", "held"]
+
+
+@pytest.mark.usefixtures("small_steps")
+@pytest.mark.parametrize("down_s", [0, 3])
+async def test_fifty_steps_find_every_loss_within_two_seconds_of_a_restart(
+    server: LockServer, locks: LockClient, down_s: float
+) -> None:
+    leases = await acquire_many(locks, "n", 100)
+    server.kill()
+    await asyncio.sleep(down_s)
+    server.restart()
+    restarted_at = time.monotonic()
+    for lease in leases:
+        assert await lease.wait_lost() is LostReason.DELETED
+    assert_elapsed(restarted_at, up_to=2 + CHECK_DELAY_S)
+
+
+@pytest.mark.usefixtures("small_steps")
+async def test_check_does_not_postpone_an_earlier_extension(
+    make_client: MakeClient, proxy: ChaosProxy, extensions: Extensions
+) -> None:
+    """The short lease would expire before the check reached it."""
+    async with make_client(proxy.url) as locks:
+        leases = await acquire_many(locks, "n", 60)
+        await asyncio.sleep(1)  # New leases would be checked last.
+        async with locks.lock("short", ttl=0.3):
+            proxy.kill_connections()
+            await asyncio.sleep(1)
+        assert [extensions.attempts[lease.name] for lease in leases] == [1] * 60
+
+
+async def test_check_does_not_repeat_an_extension_in_flight(
+    make_client: MakeClient, proxy: ChaosProxy, extensions: Extensions
+) -> None:
+    extensions.delay_s = 2
+    async with make_client(proxy.url).lock("n"):
+        await asyncio.sleep(10.1)
+        assert extensions.attempts["n"] == 1
+        proxy.kill_connections()
+        await asyncio.sleep(3)
+        assert extensions.attempts["n"] == 1
 
 
 async def test_drop_does_not_extend_a_manual_lease_or_exceed_max_hold(
