@@ -38,6 +38,8 @@ class Shape:
         ramp_up_s: The tasks start evenly over this time.
         warm_up_s: When the measurement starts, counted from the end of the ramp-up.
         backlog: The number of other locks, for each of which five tasks of a client wait in vain.
+        batch: The number of other tasks of a client, which each keep taking their own free lock.
+            Their acquisitions count toward `max_requests`, but not toward `min_share`.
         kills_waiter: Whether the last client stops responding when the measurement starts.
         limits: A row that must reach the limit on requests in flight scales the limits down,
             because fakeredis would need minutes for that many requests.
@@ -56,6 +58,7 @@ class Shape:
     warm_up_s: float = 0.5
     window_s: float = 2.0
     backlog: int = 0
+    batch: int = 0
     kills_waiter: bool = False
     limits: AcquireLimits = RedisBackend.acquire_limits
     max_bystander_wait_s: float = math.inf
@@ -71,6 +74,10 @@ def read_or_write(client: LockClient, number: int) -> Lock:
     if turn % 10 == 0:
         return client.write_lock(f"account:{account}")
     return client.read_lock(f"account:{account}")
+
+
+def own_lock(client: LockClient, number: int) -> Lock:
+    return client.lock(f"item:{number}")
 
 
 def busy_and_free_locks(client: LockClient, number: int) -> MultiLock:
@@ -149,6 +156,22 @@ SLOW_SHAPES = {
         limits=AcquireLimits(requests=32, waiters_per_lock=1000, waiter_budget=10),
         max_bystander_wait_s=0.31,
     ),
+    # The opposite of the previous row. Each reader also waits about two round trips for its turn.
+    "free read lock beside a batch": Shape(
+        clients=1,
+        tasks_per_client=12,
+        min_share=0.45,
+        max_requests=2.5,
+        make_lock=lambda client, _: client.read_lock("a"),
+        capacity=12,
+        hold_s=0,
+        round_trip_s=0.1,
+        warm_up_s=1.5,
+        window_s=1.2,
+        backlog=4,
+        batch=120,
+        limits=AcquireLimits(requests=32, waiters_per_lock=1000, waiter_budget=4),
+    ),
     # The busy lock is also held while the four free ones are acquired.
     "overload, multi-lock": replace(
         OVERLOAD, make_lock=busy_and_free_locks, min_share=0.3, max_requests=120, window_s=4
@@ -225,6 +248,7 @@ async def test_lock_keeps_serving(
     shape = (QUICK_SHAPES | SLOW_SHAPES)[name]
     monkeypatch.setattr(RedisBackend, "acquire_limits", shape.limits)
     load = Load(shape)
+    batch = Load(replace(shape, tasks_per_client=shape.batch, make_lock=own_lock))
     async with contextlib.AsyncExitStack() as stack:
         networks = []
         clients = []
@@ -242,24 +266,28 @@ async def test_lock_keeps_serving(
         for number in list(range(shape.backlog)) * 5:
             load.tasks.append(asyncio.create_task(clients[0].lock(f"busy:{number}").acquire()))
 
+        batch.start(clients[:1])
         load.start(clients)
         await asyncio.sleep(shape.ramp_up_s + shape.warm_up_s)
         if shape.kills_waiter:
             await wait_until_last_in_queue(locks, clients[-1])
             networks[-1].black_hole()
         load.holds = 0
+        batch.holds = 0
         for network in networks:
             network.requests.clear()
         await asyncio.sleep(shape.window_s)
         holds = load.holds
+        acquisitions = load.holds + batch.holds
         requests = sum(network.requests["EVALSHA"] for network in networks)
         bystander_wait_s = 0.0
         if shape.max_bystander_wait_s < math.inf:
             bystander_wait_s = await measure_wait(clients[0].lock("unrelated"))
         networks[-1].heal()
+        load.tasks += batch.tasks
         await load.stop()
 
     ideal_holds = shape.capacity * shape.window_s / (shape.hold_s + 2 * shape.round_trip_s)
     assert holds / ideal_holds >= shape.min_share
-    assert requests / holds <= shape.max_requests
+    assert requests / acquisitions <= shape.max_requests
     assert bystander_wait_s <= shape.max_bystander_wait_s
