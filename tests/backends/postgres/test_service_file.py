@@ -32,6 +32,8 @@ dbname=shop
 gssencmode=require
 [misspelled]
 sslmode=verify
+[local]
+sslmode=disable
 [plain]
 password=100%
 """
@@ -111,6 +113,7 @@ async def test_server_is_verified(
         ("service=missing&ssl=require", {}, "require"),
         ("sslmode=require", {"PGSERVICE": "strict"}, "require"),
         ("", {"PGSERVICE": "plain"}, None),
+        ("", {"PGSERVICE": "local", "PGSSLMODE": "verify-ca"}, "verify-ca"),
     ],
 )
 def test_mode_comes_from_the_url_then_the_service_then_the_environment(
