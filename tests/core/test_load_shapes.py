@@ -25,6 +25,10 @@ from tests.support.internals import AcquireLimits, RedisBackend
 from tests.support.proxy import ChaosProxy
 
 
+def own_lock(client: LockClient, number: int) -> Lock:
+    return client.lock(f"item:{number}")
+
+
 @dataclass(frozen=True)
 class Shape:
     """Tasks that each acquire a lock, hold it, and start again, also after a timeout.
@@ -38,7 +42,7 @@ class Shape:
         ramp_up_s: The tasks start evenly over this time.
         warm_up_s: When the measurement starts, counted from the end of the ramp-up.
         backlog: The number of other locks, for each of which five tasks of a client wait in vain.
-        batch: The number of other tasks of a client, which each keep taking their own free lock.
+        batch: The number of other tasks of a client, which keep taking free locks from the start.
             Their acquisitions count toward `max_requests`, but not toward `min_share`.
         kills_waiter: Whether the last client stops responding when the measurement starts.
         limits: A row that must reach the limit on requests in flight scales the limits down,
@@ -59,6 +63,7 @@ class Shape:
     window_s: float = 2.0
     backlog: int = 0
     batch: int = 0
+    make_batch_lock: Callable[[LockClient, int], Lock] = own_lock
     kills_waiter: bool = False
     limits: AcquireLimits = RedisBackend.acquire_limits
     max_bystander_wait_s: float = math.inf
@@ -76,8 +81,8 @@ def read_or_write(client: LockClient, number: int) -> Lock:
     return client.read_lock(f"account:{account}")
 
 
-def own_lock(client: LockClient, number: int) -> Lock:
-    return client.lock(f"item:{number}")
+def own_or_read_lock(client: LockClient, number: int) -> Lock:
+    return client.read_lock("shared") if number < 40 else own_lock(client, number)
 
 
 def busy_and_free_locks(client: LockClient, number: int) -> MultiLock:
@@ -94,6 +99,22 @@ OVERLOAD = Shape(
     hold_s=0.05,
     round_trip_s=0.03,
     ramp_up_s=1,
+)
+# Each reader also waits about two round trips for its turn.
+BESIDE_A_BATCH = Shape(
+    clients=1,
+    tasks_per_client=12,
+    min_share=0.45,
+    max_requests=2.5,
+    make_lock=lambda client, _: client.read_lock("a"),
+    capacity=12,
+    hold_s=0,
+    round_trip_s=0.1,
+    warm_up_s=1.5,
+    window_s=1.2,
+    backlog=4,
+    batch=120,
+    limits=AcquireLimits(requests=32, waiters_per_lock=1000, waiter_budget=4),
 )
 QUICK_SHAPES = {
     "short queue": Shape(clients=4, tasks_per_client=1, min_share=0.95, max_requests=3.1),
@@ -156,21 +177,11 @@ SLOW_SHAPES = {
         limits=AcquireLimits(requests=32, waiters_per_lock=1000, waiter_budget=10),
         max_bystander_wait_s=0.31,
     ),
-    # The opposite of the previous row. Each reader also waits about two round trips for its turn.
-    "free read lock beside a batch": Shape(
-        clients=1,
-        tasks_per_client=12,
-        min_share=0.45,
-        max_requests=2.5,
-        make_lock=lambda client, _: client.read_lock("a"),
-        capacity=12,
-        hold_s=0,
-        round_trip_s=0.1,
-        warm_up_s=1.5,
-        window_s=1.2,
-        backlog=4,
-        batch=120,
-        limits=AcquireLimits(requests=32, waiters_per_lock=1000, waiter_budget=4),
+    # The opposite of the previous row.
+    "free read lock beside a batch": BESIDE_A_BATCH,
+    # The batch's read lock earns its extra slots before the measured one needs any.
+    "free read lock beside a batch with readers": replace(
+        BESIDE_A_BATCH, min_share=0.35, batch=160, make_batch_lock=own_or_read_lock, ramp_up_s=6
     ),
     # The busy lock is also held while the four free ones are acquired.
     "overload, multi-lock": replace(
@@ -248,7 +259,9 @@ async def test_lock_keeps_serving(
     shape = (QUICK_SHAPES | SLOW_SHAPES)[name]
     monkeypatch.setattr(RedisBackend, "acquire_limits", shape.limits)
     load = Load(shape)
-    batch = Load(replace(shape, tasks_per_client=shape.batch, make_lock=own_lock))
+    batch = Load(
+        replace(shape, tasks_per_client=shape.batch, make_lock=shape.make_batch_lock, ramp_up_s=0)
+    )
     async with contextlib.AsyncExitStack() as stack:
         networks = []
         clients = []

@@ -170,6 +170,21 @@ async def test_check_pauses_while_its_extensions_fail(
 
 
 @pytest.mark.usefixtures("small_steps")
+async def test_check_pauses_while_many_extensions_have_no_reply(
+    make_client: MakeClient, proxy: ChaosProxy, extensions: Extensions
+) -> None:
+    """A server that hangs does not fail any extension for several seconds."""
+    extensions.delay_s = 3
+    async with make_client(proxy.url) as locks:
+        leases = await acquire_many(locks, "n", 30)
+        proxy.kill_connections()
+        await asyncio.sleep(2)
+        assert len(extensions.attempts) == 20
+        await asyncio.sleep(2)
+        assert len(extensions.attempts) == len(leases)
+
+
+@pytest.mark.usefixtures("small_steps")
 async def test_paused_check_resumes_when_the_retried_leases_expire(
     make_client: MakeClient, proxy: ChaosProxy, extensions: Extensions
 ) -> None:
