@@ -207,6 +207,27 @@ async def test_stranger_cannot_replace_an_idle_path_of_two_levels(
         kazoo.delete("/shop")
 
 
+async def test_name_of_a_foreign_znode_is_escaped(
+    harness: ZooKeeperHarness,
+    locks: LockClient,
+    kazoo: KazooClient,
+    path: str,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """ZooKeeper forbids ASCII control characters in a path, but not a bidirectional override."""
+    kazoo.create(f"{path}/锁\u202e-lock-", ephemeral=True, sequence=True, makepath=True)
+    with pytest.raises(LockTimeoutError) as timeout:
+        await locks.lock(NAME).acquire(wait_timeout=0)
+    assert str(timeout.value).isprintable()
+    cli = CliRunner(capsys, monkeypatch, harness.url)
+    for command in (("ls",), ("show", NAME), ("break", "--yes", NAME)):
+        result = await cli(*command, "--prefix", PREFIX)
+        output = result.out + result.err
+        assert r"锁\u202e" in output
+        assert "\u202e" not in output
+
+
 async def test_extensions_do_not_restart_the_timeout_of_a_kazoo_waiter(
     locks: LockClient, kazoo: KazooClient, path: str
 ) -> None:
