@@ -338,6 +338,9 @@ async def test_value_cannot_add_a_part_to_the_name(
     [
         ("n:{a}:{b}", "a/b c", "锁-1", "n:a/b c:锁-1"),
         ("n:{a}/{b}", "a/b:c", "d/e:f%3A", "n:a%2Fb%3Ac/d/e%3Af%253A"),
+        ("n:{a!s}/{b}", PurePosixPath("a/b"), "c", "n:a%2Fb/c"),
+        ("n:{a!s}/{b}", PurePosixPath("a"), "b/c", "n:a/b/c"),
+        ("n:{a!r}.{b}", 1.5, 2, "n:1%2E5.2"),
         ("n:{a}-{b}", datetime.date(2030, 1, 2), -1, "n:2030-01-02--1"),
     ],
 )

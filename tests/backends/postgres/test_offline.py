@@ -11,6 +11,7 @@ import asyncpg
 import pytest
 
 from aiodlock import LockClient
+from aiodlock._backends.postgres.url import parse_postgres_url
 from tests.support.internals import Acquisition, AsyncpgLoopProxy, PostgresAcquireCall
 from tests.support.processes.base import run_script
 
@@ -29,16 +30,29 @@ def test_invalid_url_is_rejected_without_leaking_secrets(rest: str) -> None:
     assert "secret" not in str(error.value)
 
 
-def test_service_parameter_requires_asyncpg_0_31(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+@pytest.mark.parametrize("rest", ["?service=shop", "h/shop?service=shop&sslmode=require"])
+def test_service_parameter_is_rejected(rest: str) -> None:
+    with pytest.raises(ValueError, match="'service' parameter is not supported; put"):
+        LockClient.from_url(f"postgresql://{rest}")
+
+
+@pytest.mark.parametrize("rest", ["", "app@/shop", ":5433", "?sslmode=require"])
+def test_pgservice_is_rejected_without_a_host(monkeypatch: pytest.MonkeyPatch, rest: str) -> None:
+    LockClient.from_url(f"postgresql://{rest}")
+    monkeypatch.setenv("PGSERVICE", "shop")
+    with pytest.raises(ValueError, match="no host, and PGSERVICE is not supported"):
+        LockClient.from_url(f"postgresql://{rest}")
+
+
+@pytest.mark.parametrize("url", ["postgresql://h/shop", "postgresql:///shop?host=/run/postgresql"])
+def test_pgservice_is_ignored_with_a_host(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, url: str
 ) -> None:
-    (tmp_path / "services").write_text("[shop]")
+    expected = parse_postgres_url(url)
+    (tmp_path / "services").write_text("[shop]\nsslmode=verify-full")
     monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
-    monkeypatch.setattr("asyncpg.__version__", "0.31.0")
-    LockClient.from_url("postgresql://?service=shop")
-    monkeypatch.setattr("asyncpg.__version__", "0.30.0")
-    with pytest.raises(ValueError, match=r"'service' parameter requires asyncpg 0\.31 or newer"):
-        LockClient.from_url("postgresql://?service=shop")
+    monkeypatch.setenv("PGSERVICE", "shop")
+    assert parse_postgres_url(url) == expected
 
 
 @pytest.mark.realtime
