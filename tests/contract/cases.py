@@ -485,6 +485,24 @@ async def extend_never_shortens_lease(harness: BackendHarness) -> None:
 
 
 @contract_case
+async def renewal_continues_after_long_extension(harness: BackendHarness) -> None:
+    """Renewals neither shorten the lease nor wait for its distant deadline."""
+    observer = RecordingObserver()
+    locks = await harness.new_client(observer=observer)
+    with frequent_renewals():
+        lease = await locks.lock("a", ttl=1 if is_virtual() else 30).acquire(wait_timeout=5)
+        await lease.extend(60)
+        await wait_until(lambda: observer.event_names.count("extended") >= 4)
+        assert lease.remaining > 40
+        assert await harness.get_ttl_s("a") > 40
+        await harness.delete("a")
+        deleted_at = time.monotonic()
+        assert await lease.wait_lost() is LostReason.DELETED
+        assert_elapsed(deleted_at, up_to=1 / 3)
+    await lease.release()
+
+
+@contract_case
 async def extend_never_recreates_deleted_lock(harness: BackendHarness) -> None:
     """Extending a deleted lock raises `LeaseLostError` (DELETED) and stores nothing."""
     locks = await harness.new_client()
@@ -557,7 +575,7 @@ async def lease_is_bounded_by_max_hold(harness: BackendHarness) -> None:
     assert 30 < await harness.get_ttl_s("a") <= 60 + in_transit_s + harness.expiry_granularity_s
     if is_virtual():
         assert await lease.wait_lost() is LostReason.MAX_HOLD
-        assert_elapsed(started_at, _clock.compute_deadline(0, 60_000))
+        assert_elapsed(started_at, _clock.compute_deadline(30, 30_000), up_to=60)
     await lease.release()
     assert await harness.leftovers() == []
 

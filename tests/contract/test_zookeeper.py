@@ -28,7 +28,11 @@ ZOOKEEPER_EXCLUSIONS = {
         "znodes are ephemeral, so `min_hold`, `every` and `cron` are not supported",
     ),
     **dict.fromkeys(
-        ["extend_never_shortens_lease", "lease_expires_on_client_before_server"],
+        [
+            "extend_never_shortens_lease",
+            "renewal_continues_after_long_extension",
+            "lease_expires_on_client_before_server",
+        ],
         "extend(60) exceeds the session timeout and is rejected; see test_sessions",
     ),
     "lease_is_bounded_by_max_hold": "the client enforces `max_hold`; see test_sessions",

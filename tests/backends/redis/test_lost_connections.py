@@ -197,6 +197,32 @@ async def test_paused_check_resumes_when_the_retried_leases_expire(
         assert [extensions.attempts[lease.name] for lease in healthy] == [1] * 6
 
 
+@pytest.mark.usefixtures("small_steps")
+async def test_check_skips_a_lease_that_is_released_before_its_turn(
+    make_client: MakeClient, proxy: ChaosProxy, extensions: Extensions
+) -> None:
+    async with make_client(proxy.url) as locks:
+        leases = await acquire_many(locks, "n", 10)
+        proxy.kill_connections()
+        await asyncio.sleep(CHECK_DELAY_S + 0.01)
+        await leases.pop(4).release()
+        await asyncio.sleep(1)
+        assert extensions.attempts == {lease.name: 1 for lease in leases}
+
+
+async def test_retries_after_a_long_extension_back_off_to_one_per_second(
+    locks: LockClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with locks.lock("dead", ttl=1) as lease:
+        await lease.extend(60)
+        with monkeypatch.context() as outage:
+            extensions = Extensions(outage)
+            await asyncio.sleep(30)
+        assert extensions.attempts["dead"] == 35
+        await asyncio.sleep(1)
+        assert lease.state == "held"
+
+
 async def test_failing_lease_does_not_pause_the_check_of_a_few_others(
     make_client: MakeClient, proxy: ChaosProxy, extensions: Extensions
 ) -> None:
