@@ -172,6 +172,26 @@ async def test_stalled_reader_gets_only_the_latest_messages(pipe: Pipe, is_block
     Event.wait.assert_not_called()  # Even a brief wait could delay SIGKILL past the expiry.
 
 
+async def test_unencodable_message_does_not_change_the_exit_code(
+    server: LockServer, pipe: Pipe, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONIOENCODING", "ascii")
+    async with start(server.url, pipe, *RUN_COMMAND, "n", "--", "café") as run:
+        assert await run.wait() == 127
+    (line,) = await pipe.read_lines("\n")
+    assert r"caf\xe9" in line
+
+
+async def test_partial_write_is_continued(pipe: Pipe) -> None:
+    """A non-blocking pipe takes only the part of a message that fits."""
+    os.set_blocking(pipe.writer.fileno(), False)
+    writer = _run_stderr.BackgroundWriter(pipe.writer)
+    writer.write(b"x" * 2_000_000 + b"\n")
+    writer.write(b"end\n")
+    lines = await pipe.read_lines("end\n")
+    assert [len(line) for line in lines] == [2_000_000, 3]
+
+
 def test_message_is_written_before_the_caller_continues(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
