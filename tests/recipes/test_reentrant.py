@@ -156,10 +156,10 @@ async def test_reentrant_locked_function_can_recurse(locks: LockClient, redis: R
 # Lease loss, errors and cancellation.
 
 
-async def test_lease_loss_cancels_once_and_raises_from_every_block(
+async def test_lease_loss_cancels_once_and_raises_from_the_outermost_block(
     short_lived: Lock, redis: Redis
 ) -> None:
-    """The inner block raises. If that error is caught, the outer block raises again on exit."""
+    """Code between the blocks gets no error that it could catch."""
     cancels = 0
     reasons: list[LostReason] = []
     with pytest.raises(LeaseLostError) as outer:
@@ -180,7 +180,7 @@ async def test_lease_loss_cancels_once_and_raises_from_every_block(
             await asyncio.sleep(0.002)
     task = asyncio.current_task()
     assert task is not None
-    assert (cancels, reasons, task.cancelling()) == (1, [LostReason.DELETED], 0)
+    assert (cancels, reasons, task.cancelling()) == (1, [], 0)
     assert outer.value.reason is LostReason.DELETED
 
 
