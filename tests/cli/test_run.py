@@ -211,7 +211,7 @@ async def test_run_without_dashes_takes_the_rest_as_the_command(server: LockServ
                 *("redis://h?colour=red", "redis://h/prod", "redis://h/0/extra"),
                 *("redis://h?protocol=9", "redis://h?encoding=nonsense", "redis://h?retry=3"),
                 *("redis://h?credential_provider=x", "rediss://h?ssl_cert_reqs=foo"),
-                *("redis://h/1?db=1&event_dispatcher=x", "redis://h?maint_notifications_config=x"),
+                *("redis://h/0?db=1&event_dispatcher=x", "redis://h?maint_notifications_config=x"),
             )
         ),
         (["--url", "redis://h", "--url", "redis://i", "n", "--", "true"], "3 or more"),

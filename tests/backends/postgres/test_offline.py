@@ -30,6 +30,14 @@ def test_invalid_url_is_rejected_without_leaking_secrets(rest: str) -> None:
     assert "secret" not in str(error.value)
 
 
+@pytest.mark.parametrize(
+    ("query", "hosts"),
+    [("host=x:2", ("x:2",)), ("host=x&port=2", ("x:2",)), ("host=x&host=y:2", ("x:1", "y:2"))],
+)
+def test_host_parameter_overrides_the_main_part(query: str, hosts: tuple[str, ...]) -> None:
+    assert parse_postgres_url(f"postgresql://h:1/shop?{query}").hosts == hosts
+
+
 @pytest.mark.parametrize("rest", ["?service=shop", "h/shop?service=shop&sslmode=require"])
 def test_service_parameter_is_rejected(rest: str) -> None:
     with pytest.raises(ValueError, match="'service' parameter is not supported; put"):
