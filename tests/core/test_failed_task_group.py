@@ -1,0 +1,178 @@
+"""A block handles the error of a task group, and later loses its lease."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import anyio
+import pytest
+
+from aiodlock import LeaseLostError, LockClient
+from aiodlock.testing import LockServer, lose_lease
+from tests.core.test_nested_loss import INNER_BLOCKS, OUTER_BLOCKS, PERSISTENT_BLOCKS, Block, Work
+
+IS_AFFECTED: Final = sys.version_info < (3, 13)
+BLOCKS: Final = INNER_BLOCKS | OUTER_BLOCKS
+
+
+async def fail() -> None:
+    await asyncio.sleep(0.1)
+    raise ValueError
+
+
+async def fail_in_group() -> None:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(fail())
+
+
+async def fail_in_anyio_group() -> None:
+    async with anyio.create_task_group() as group:
+        group.start_soon(fail)
+
+
+async def fail_in_own_task() -> None:
+    await asyncio.create_task(fail_in_group())
+
+
+def work_after(process: Callable[[], Awaitable[None]]) -> Work:
+    async def work() -> None:
+        with pytest.raises(ExceptionGroup):
+            await process()
+        await work_and_clean_up()
+
+    return work
+
+
+async def work_and_clean_up() -> None:
+    try:
+        await asyncio.sleep(20)
+    finally:
+        await asyncio.sleep(1)
+
+
+async def start(locks: LockClient, block: Block, work: Work) -> asyncio.Task[object]:
+    task = asyncio.ensure_future(block(locks, "batch", work))
+    await asyncio.sleep(0.5)
+    return task
+
+
+def get_warned_locks(caplog: pytest.LogCaptureFixture) -> list[str]:
+    records = [record for record in caplog.records if "TaskGroup" in record.getMessage()]
+    assert all(record.levelname == "WARNING" for record in records)
+    return [vars(record)["lock_name"] for record in records]
+
+
+@pytest.mark.parametrize("block", BLOCKS)
+async def test_one_warning_explains_a_bare_cancellation(
+    locks: LockClient, caplog: pytest.LogCaptureFixture, block: str
+) -> None:
+    task = await start(locks, BLOCKS[block], work_after(fail_in_group))
+    await lose_lease(locks, "batch")
+    with pytest.raises(asyncio.CancelledError if IS_AFFECTED else LeaseLostError):
+        await task
+    assert get_warned_locks(caplog) == (["batch"] if IS_AFFECTED else [])
+
+
+@pytest.mark.parametrize("process", [fail_in_anyio_group, fail_in_own_task])
+@pytest.mark.parametrize("block", OUTER_BLOCKS)
+async def test_documented_remedy_keeps_the_lease_lost_error(
+    locks: LockClient, caplog: pytest.LogCaptureFixture, block: str, process: Work
+) -> None:
+    task = await start(locks, BLOCKS[block], work_after(process))
+    await lose_lease(locks, "batch")
+    with pytest.raises(LeaseLostError):
+        await task
+    assert get_warned_locks(caplog) == []
+
+
+async def test_job_runs_again_without_the_warning(
+    locks: LockClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    runs = 0
+
+    async def work() -> None:
+        nonlocal runs
+        runs += 1
+        await work_after(fail_in_group)()
+
+    task = await start(locks, PERSISTENT_BLOCKS["job"], work)
+    await lose_lease(locks, "batch")
+    await asyncio.sleep(10)
+    task.cancel()
+    await asyncio.wait([task])
+    assert runs == 2
+    assert get_warned_locks(caplog) == []
+
+
+async def test_group_that_failed_before_the_block_has_no_effect(
+    locks: LockClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def lock_after_failure(locks: LockClient, name: str, work: Work) -> None:
+        with contextlib.suppress(ExceptionGroup):
+            await fail_in_group()
+        await BLOCKS["lock"](locks, name, work)
+
+    task = await start(locks, lock_after_failure, work_and_clean_up)
+    await lose_lease(locks, "batch")
+    with pytest.raises(LeaseLostError):
+        await task
+    assert get_warned_locks(caplog) == []
+
+
+@pytest.mark.parametrize("block", OUTER_BLOCKS)
+async def test_nested_losses_cause_no_warning(
+    locks: LockClient, server: LockServer, caplog: pytest.LogCaptureFixture, block: str
+) -> None:
+    async def work() -> None:
+        async with locks.lock("item"):
+            await work_and_clean_up()
+
+    task = await start(locks, BLOCKS[block], work)
+    server.restart()
+    with pytest.raises(LeaseLostError):
+        await task
+    assert "Lost the lease on 'item'" in caplog.text
+    assert get_warned_locks(caplog) == []
+
+
+async def test_child_task_that_an_outer_loss_has_cancelled_counts_as_cancelled(
+    locks: LockClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The child's block really raises `CancelledError`, so the warning is true."""
+    child = asyncio.ensure_future(BLOCKS["lock"](locks, "item", work_and_clean_up))
+
+    async def work() -> None:
+        await child
+
+    task = await start(locks, BLOCKS["lock"], work)
+    await lose_lease(locks, "batch")
+    await lose_lease(locks, "item")
+    with pytest.raises(LeaseLostError):
+        await task
+    assert child.cancelled()
+    assert get_warned_locks(caplog) == (["item"] if IS_AFFECTED else [])
+
+
+@pytest.mark.parametrize(
+    ("block", "cause", "warns"),
+    [
+        pytest.param("lock", "loss", IS_AFFECTED, id="loss"),
+        pytest.param("lock", "close", False, id="close"),
+        pytest.param("job", "loss", False, id="job"),
+        pytest.param("on_lost=raise", "loss", False, id="raise"),
+    ],
+)
+async def test_real_cancellation_propagates_if_the_lease_ends_during_the_cleanup(
+    locks: LockClient, caplog: pytest.LogCaptureFixture, block: str, cause: str, warns: bool
+) -> None:
+    task = await start(locks, (BLOCKS | PERSISTENT_BLOCKS)[block], work_and_clean_up)
+    task.cancel()
+    await asyncio.sleep(0.5)
+    await (lose_lease(locks, "batch") if cause == "loss" else locks.aclose())
+    await asyncio.wait([task])
+    assert task.cancelled()
+    assert get_warned_locks(caplog) == (["batch"] if warns else [])
