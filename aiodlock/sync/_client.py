@@ -82,7 +82,8 @@ class LockClient:
 
     Closing is optional. When the process exits, the leases of the main thread and of finished
     threads are released. The leases of running daemon threads are left to expire, because those
-    threads may still be working.
+    threads may still be working. A lease belongs to the thread that acquired it, unless another
+    thread is in its `with` block.
 
     Args:
         redis: A `redis.asyncio.Redis` or `RedisCluster` that no other code uses, because its

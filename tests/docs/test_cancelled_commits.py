@@ -1,0 +1,217 @@
+"""Follow the advice on cancelled commits, on PostgreSQL and with a second holder waiting."""
+
+# No `from __future__ import annotations`: FastAPI must evaluate annotations of nested functions.
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Annotated, Final
+
+import anyio
+import pytest
+from fastapi.responses import StreamingResponse
+from sqlalchemy.ext.asyncio import AsyncSession
+from starlette.types import Receive
+
+from aiodlock import Lease, LeaseLostError, LockClient
+from aiodlock.fastapi import Locked
+from aiodlock.fencing import SqlFence
+from aiodlock.testing import LockServer, lose_lease
+from tests.conftest import MakeClient
+from tests.integrations.fastapi_apps import create_app, serve_app
+from tests.support.polling import HANG_TIMEOUT_S, wait_until
+from tests.support.servers.sql import (
+    PostgresDatabase,
+    SqlConnection,
+    connect_asyncpg,
+    sqlalchemy_factory,
+)
+
+pytestmark = pytest.mark.deep
+
+CANCEL_REQUEST: Final = bytes.fromhex("04d2162e")  # The code in PostgreSQL's CancelRequest.
+DRIVERS: Final = {
+    "asyncpg": connect_asyncpg,
+    # This one calls `session.commit()`. Whether `session.begin()` waits depends on the version.
+    "sqlalchemy": sqlalchemy_factory(AsyncSession, autobegin=True),
+}
+
+
+class CommitBarrier:
+    """A proxy that holds a commit, which can then no longer be cancelled, as on a slow disk."""
+
+    def __init__(self, postgres: LockServer) -> None:
+        self._postgres = postgres
+        self.reached = asyncio.Event()
+        self.opened = asyncio.Event()
+
+    @contextlib.asynccontextmanager
+    async def serve(self) -> AsyncIterator[str]:
+        """Yield the URL to connect to."""
+        async with await asyncio.start_server(self._accept, "127.0.0.1") as proxy:
+            port = proxy.sockets[0].getsockname()[1]
+            yield self._postgres.url.replace(f":{self._postgres.port}/", f":{port}/")
+
+    async def _accept(self, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
+        replies, server = await asyncio.open_connection("127.0.0.1", self._postgres.port)
+        await asyncio.gather(self._forward(requests, server), self._forward(replies, client))
+
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+            while data := await reader.read(65536):
+                if data[4:8] == CANCEL_REQUEST:
+                    return
+                if b"COMMIT;" in data:
+                    self.reached.set()
+                    await self.opened.wait()
+                writer.write(data)
+
+
+class Shop:
+    """Two holders add one to the stock. The first one commits through the barrier."""
+
+    def __init__(self, postgres: LockServer, second_locks: LockClient, *, has_fence: bool) -> None:
+        self.database = PostgresDatabase(postgres.url)
+        self.barrier = CommitBarrier(postgres)
+        self.was_cancelled = False
+        self._second_lock = second_locks.lock("item")
+        self._has_fence = has_fence
+
+    async def add_one(self, db: SqlConnection, lease: Lease) -> None:
+        try:
+            async with db.transaction():
+                if self._has_fence:
+                    await SqlFence().claim(db.connection, lease)
+                stock = await db.fetch_value("SELECT stock FROM item")
+                await db.fetch_all(f"UPDATE item SET stock = {stock + 1}, commits = commits + 1")
+        except asyncio.CancelledError:
+            self.was_cancelled = True
+            raise
+
+    async def count_lost_updates(
+        self, interrupt: Callable[[], Awaitable[object]], *, is_shielded: bool = False
+    ) -> int:
+        """Interrupt the first holder's commit, and let the second holder get as far as it can."""
+        await wait_until(self.barrier.reached.is_set)
+        second = asyncio.create_task(self._run_second_holder())
+        try:
+            await wait_until(self._is_second_holder_waiting)
+            await asyncio.wait_for(interrupt(), HANG_TIMEOUT_S)
+            if is_shielded:
+                assert await self._is_second_holder_waiting()
+            else:
+                await self.database.wait_for_blocked_query()
+        finally:
+            self.barrier.opened.set()
+            await second
+        assert self.was_cancelled is not is_shielded
+        async with self.database.admin() as admin:
+            stock, commits = await admin.fetchrow("SELECT stock, commits FROM item")
+        assert commits == 2
+        return int(commits - stock)
+
+    async def _run_second_holder(self) -> None:
+        async with self._second_lock as lease, connect_asyncpg(self.database.url) as db:
+            await self.add_one(db, lease)
+
+    async def _is_second_holder_waiting(self) -> bool:
+        return (await self._second_lock.inspect()).waiters == 1
+
+
+@pytest.fixture
+async def shop(postgres: LockServer, make_client: MakeClient, remedy: str) -> AsyncIterator[Shop]:
+    shop = Shop(postgres, make_client(), has_fence=remedy == "fence")
+    await shop.database.reset()
+    async with shop.database.admin() as admin:
+        await admin.execute("CREATE TABLE item AS SELECT 0 AS stock, 0 AS commits")
+        await admin.execute(SqlFence().ddl)
+    yield shop
+    await shop.database.reset()
+
+
+@pytest.fixture
+async def db(shop: Shop, driver: str) -> AsyncIterator[SqlConnection]:
+    """Yield the first holder's connection."""
+    async with shop.barrier.serve() as url, DRIVERS[driver](url) as connection:
+        yield connection
+
+
+@pytest.mark.parametrize(("remedy", "lost"), [("none", 1), ("fence", 0), ("shield", 0)])
+@pytest.mark.parametrize(
+    ("driver", "library"),
+    # After a single cancellation, SQLAlchemy with asyncpg 0.30 waits for the commit.
+    [("asyncpg", "asyncio"), ("asyncpg", "anyio"), ("sqlalchemy", "anyio")],
+)
+async def test_timeout_during_a_commit_loses_an_update_without_a_remedy(
+    locks: LockClient, shop: Shop, db: SqlConnection, library: str, remedy: str, lost: int
+) -> None:
+    asyncio_timeout = asyncio.timeout(None)
+    anyio_timeout = anyio.CancelScope()
+
+    async def restock() -> None:
+        async with locks.lock("item") as lease:
+            await shop.add_one(db, lease)
+
+    async def call_with_timeouts() -> None:
+        with contextlib.suppress(TimeoutError), anyio_timeout:
+            async with asyncio_timeout:
+                await (asyncio.shield(restock()) if remedy == "shield" else restock())
+
+    async def time_out() -> None:
+        if library == "asyncio":
+            asyncio_timeout.reschedule(0)
+        else:
+            anyio_timeout.deadline = 0
+        await asyncio.shield(caller)  # If it hangs, the barrier must still open.
+
+    caller = asyncio.create_task(call_with_timeouts())
+    assert await shop.count_lost_updates(time_out, is_shielded=remedy == "shield") == lost
+
+
+@pytest.mark.parametrize(("remedy", "lost"), [("none", 1), ("fence", 0), ("shield", 0)])
+@pytest.mark.parametrize("driver", DRIVERS)
+async def test_disconnect_during_the_commit_of_a_stream_loses_an_update_without_a_remedy(
+    locks: LockClient, shop: Shop, db: SqlConnection, remedy: str, lost: int
+) -> None:
+    app = create_app(locks)
+    disconnected = asyncio.Event()
+
+    class ObservedResponse(StreamingResponse):
+        async def listen_for_disconnect(self, receive: Receive) -> None:
+            await super().listen_for_disconnect(receive)
+            disconnected.set()  # Starlette cancels the stream in this step of the event loop.
+
+    @app.post("/")
+    async def answer(lease: Annotated[Lease, Locked("item")]) -> StreamingResponse:
+        async def words() -> AsyncIterator[str]:
+            yield "done"
+            with anyio.CancelScope(shield=remedy == "shield"):
+                await shop.add_one(db, lease)
+
+        return ObservedResponse(words())
+
+    async def disconnect() -> None:
+        await response.aclose()
+        await wait_until(disconnected.is_set)
+
+    async with serve_app(app) as running, running.client.stream("POST", "/") as response:
+        assert await shop.count_lost_updates(disconnect, is_shielded=remedy == "shield") == lost
+
+
+@pytest.mark.parametrize(("remedy", "lost"), [("shield", 1), ("fence", 0)])
+@pytest.mark.parametrize("cause", ["loss", "close"])
+@pytest.mark.parametrize("driver", ["asyncpg"])
+async def test_only_a_fence_covers_a_lease_that_ends_during_a_commit(
+    locks: LockClient, shop: Shop, db: SqlConnection, cause: str, remedy: str, lost: int
+) -> None:
+    async def restock() -> None:
+        async with locks.lock("item") as lease:
+            await shop.add_one(db, lease)
+
+    async def end_lease() -> None:
+        await (lose_lease(locks, "item") if cause == "loss" else locks.aclose())
+        with pytest.raises(LeaseLostError):
+            await call
+
+    call = asyncio.shield(restock()) if remedy == "shield" else asyncio.create_task(restock())
+    assert await shop.count_lost_updates(end_lease) == lost
