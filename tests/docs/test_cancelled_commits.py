@@ -4,7 +4,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Annotated, Final
 
 import anyio
@@ -16,7 +16,7 @@ from starlette.types import Receive
 from aiodlock import Lease, LeaseLostError, LockClient
 from aiodlock.fastapi import Locked
 from aiodlock.fencing import SqlFence
-from aiodlock.testing import LockServer, lose_lease
+from aiodlock.testing import LockServer, lose_lease, postgres_server
 from tests.conftest import MakeClient
 from tests.integrations.fastapi_apps import create_app, serve_app
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
@@ -118,15 +118,21 @@ class Shop:
         return (await self._second_lock.inspect()).waiters == 1
 
 
+@pytest.fixture(scope="module")
+def postgres() -> Iterator[LockServer]:
+    """Start a separate server, because these tests drop the schema that other modules share."""
+    with postgres_server() as server:
+        yield server
+
+
 @pytest.fixture
-async def shop(postgres: LockServer, make_client: MakeClient, remedy: str) -> AsyncIterator[Shop]:
+async def shop(postgres: LockServer, make_client: MakeClient, remedy: str) -> Shop:
     shop = Shop(postgres, make_client(), has_fence=remedy == "fence")
     await shop.database.reset()
     async with shop.database.admin() as admin:
         await admin.execute("CREATE TABLE item AS SELECT 0 AS stock, 0 AS commits")
         await admin.execute(SqlFence().ddl)
-    yield shop
-    await shop.database.reset()
+    return shop
 
 
 @pytest.fixture
