@@ -57,6 +57,23 @@ assert locks.lock("busy").try_acquire(wait_timeout=0.05) is None
     assert [name for name in names if locks.lock(name).inspect().held] == ["daemon", "passed on"]
 
 
+def test_exit_releases_a_lease_that_a_daemon_thread_uses_without_a_block(
+    server: LockServer, locks: LockClient
+) -> None:
+    script = """
+def work(lease):
+    lease.extend()
+    started.set()
+    time.sleep(600)
+started = threading.Event()
+threading.Thread(target=work, args=[locks.lock("a").acquire()], daemon=True).start()
+started.wait()
+print(locks.lock("a").inspect().held)
+"""
+    assert run(server, script) == "True\n"
+    assert not locks.lock("a").inspect().held
+
+
 def test_exit_does_not_wait_for_a_frozen_server(server: LockServer) -> None:
     """The request timeout of this client is longer than the test's limit for a process."""
     script = f"""
