@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import sys
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -14,6 +15,7 @@ import pytest
 from aiodlock import LeaseLostError, LockClient
 from aiodlock.testing import LockServer, lose_lease
 from tests.core.test_nested_loss import INNER_BLOCKS, OUTER_BLOCKS, PERSISTENT_BLOCKS, Block, Work
+from tests.support.internals import _scope
 
 IS_AFFECTED: Final = sys.version_info < (3, 13)
 BLOCKS: Final = INNER_BLOCKS | OUTER_BLOCKS
@@ -139,7 +141,94 @@ async def test_nested_losses_cause_no_warning(
     assert get_warned_locks(caplog) == []
 
 
-async def test_child_task_that_an_outer_loss_has_cancelled_counts_as_cancelled(
+async def in_gather(work: Work) -> None:
+    # The sleep ends first, so the outer block exits while `work` is still cleaning up.
+    await asyncio.gather(work(), asyncio.sleep(20))
+
+
+async def in_task_group(work: Work) -> None:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(work())
+
+
+async def in_wait_for(work: Work) -> None:
+    await asyncio.wait_for(work(), 60)
+
+
+@pytest.mark.parametrize("run_child", [in_gather, in_task_group, in_wait_for])
+@pytest.mark.parametrize("block", [*BLOCKS, "job"])
+async def test_nested_loss_in_a_child_task_causes_no_warning(
+    locks: LockClient,
+    caplog: pytest.LogCaptureFixture,
+    block: str,
+    run_child: Callable[[Work], Awaitable[None]],
+) -> None:
+    async def process() -> None:
+        async with locks.lock("earlier item"):
+            pass
+        async with locks.lock("item"):
+            await work_and_clean_up()
+
+    async def work() -> None:
+        async with locks.lock("between"):
+            await run_child(process)
+
+    task = await start(locks, (BLOCKS | PERSISTENT_BLOCKS)[block], work)
+    await lose_lease(locks, "batch")
+    await asyncio.sleep(0.1)
+    await lose_lease(locks, "item")
+    task.cancel()  # A job would run again.
+    await asyncio.gather(task, return_exceptions=True)
+    await asyncio.sleep(2)
+    assert "Lost the lease on 'item'" in caplog.text
+    assert get_warned_locks(caplog) == []
+
+
+async def test_each_worker_under_a_healthy_lock_gets_its_warning(
+    locks: LockClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    names = ["first", "second"]
+    async with locks.lock("healthy"):
+        workers = [BLOCKS["lock"](locks, name, work_after(fail_in_group)) for name in names]
+        results = asyncio.gather(*workers, return_exceptions=True)
+        await asyncio.sleep(0.5)
+        for name in names:
+            await lose_lease(locks, name)
+        await results
+    assert get_warned_locks(caplog) == (names if IS_AFFECTED else [])
+
+
+async def test_worker_that_has_rejoined_after_a_loss_gets_its_warning(
+    locks: LockClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def rejoin(locks: LockClient, name: str, work: Work) -> None:
+        with contextlib.suppress(LeaseLostError):
+            await BLOCKS["lock"](locks, name, work_and_clean_up)
+        await BLOCKS["lock"](locks, name, work)
+
+    task = await start(locks, rejoin, work_after(fail_in_group))
+    await lose_lease(locks, "batch")
+    await asyncio.sleep(2)
+    await lose_lease(locks, "batch")
+    with pytest.raises(asyncio.CancelledError if IS_AFFECTED else LeaseLostError):
+        await task
+    assert get_warned_locks(caplog) == (["batch"] if IS_AFFECTED else [])
+
+
+async def test_overlapping_blocks_do_not_keep_their_predecessors_alive(locks: LockClient) -> None:
+    def count_nestings() -> int:
+        gc.collect()
+        return sum(type(item) is _scope.Nesting for item in gc.get_objects())
+
+    initial_count = count_nestings()
+    async with contextlib.AsyncExitStack() as stack:
+        for number in range(20):
+            async with stack.pop_all():  # Release each lock once the next one is held.
+                await stack.enter_async_context(locks.lock(f"node:{number}"))
+        assert count_nestings() <= initial_count + 2
+
+
+async def test_task_that_started_outside_the_lost_block_counts_as_cancelled(
     locks: LockClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The child's block really raises `CancelledError`, so the warning is true."""

@@ -34,7 +34,6 @@ async def lifespan(app):
         print("lifespan ended")
         if os.environ["REMEDY"]:
             signal.raise_signal(signal.SIGTERM)
-        raise
 
 app = FastAPI(lifespan=lifespan)
 
