@@ -141,6 +141,20 @@ async def test_nested_losses_cause_no_warning(
     assert get_warned_locks(caplog) == []
 
 
+async def test_outer_loss_after_an_inner_loss_causes_no_warning(
+    locks: LockClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def work() -> None:
+        await BLOCKS["lock"](locks, "item", work_and_clean_up)
+
+    task = await start(locks, BLOCKS["lock"], work)
+    await lose_lease(locks, "item")
+    await lose_lease(locks, "batch")
+    with pytest.raises(LeaseLostError, match="batch"):
+        await task
+    assert get_warned_locks(caplog) == []
+
+
 async def in_gather(work: Work) -> None:
     # The sleep ends first, so the outer block exits while `work` is still cleaning up.
     await asyncio.gather(work(), asyncio.sleep(20))
@@ -181,6 +195,20 @@ async def test_nested_loss_in_a_child_task_causes_no_warning(
     await asyncio.gather(task, return_exceptions=True)
     await asyncio.sleep(2)
     assert "Lost the lease on 'item'" in caplog.text
+    assert get_warned_locks(caplog) == []
+
+
+async def test_detached_worker_gets_no_warning_after_its_enclosing_lock_was_lost(
+    locks: LockClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A documented limit: the worker looks like a child that the outer loss has cancelled."""
+    with contextlib.suppress(LeaseLostError):
+        async with locks.lock("outer"):
+            worker = await start(locks, BLOCKS["lock"], work_after(fail_in_group))
+            await lose_lease(locks, "outer")
+    await lose_lease(locks, "batch")
+    with pytest.raises(asyncio.CancelledError if IS_AFFECTED else LeaseLostError):
+        await worker
     assert get_warned_locks(caplog) == []
 
 
