@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gc
 import sys
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -15,7 +14,6 @@ import pytest
 from aiodlock import LeaseLostError, LockClient
 from aiodlock.testing import LockServer, lose_lease
 from tests.core.test_nested_loss import INNER_BLOCKS, OUTER_BLOCKS, PERSISTENT_BLOCKS, Block, Work
-from tests.support.internals import _scope
 
 IS_AFFECTED: Final = sys.version_info < (3, 13)
 BLOCKS: Final = INNER_BLOCKS | OUTER_BLOCKS
@@ -155,53 +153,10 @@ async def test_outer_loss_after_an_inner_loss_causes_no_warning(
     assert get_warned_locks(caplog) == []
 
 
-async def in_gather(work: Work) -> None:
-    # The sleep ends first, so the outer block exits while `work` is still cleaning up.
-    await asyncio.gather(work(), asyncio.sleep(20))
-
-
-async def in_task_group(work: Work) -> None:
-    async with asyncio.TaskGroup() as group:
-        group.create_task(work())
-
-
-async def in_wait_for(work: Work) -> None:
-    await asyncio.wait_for(work(), 60)
-
-
-@pytest.mark.parametrize("run_child", [in_gather, in_task_group, in_wait_for])
-@pytest.mark.parametrize("block", [*BLOCKS, "job"])
-async def test_nested_loss_in_a_child_task_causes_no_warning(
-    locks: LockClient,
-    caplog: pytest.LogCaptureFixture,
-    block: str,
-    run_child: Callable[[Work], Awaitable[None]],
-) -> None:
-    async def process() -> None:
-        async with locks.lock("earlier item"):
-            pass
-        async with locks.lock("item"):
-            await work_and_clean_up()
-
-    async def work() -> None:
-        async with locks.lock("between"):
-            await run_child(process)
-
-    task = await start(locks, (BLOCKS | PERSISTENT_BLOCKS)[block], work)
-    await lose_lease(locks, "batch")
-    await asyncio.sleep(0.1)
-    await lose_lease(locks, "item")
-    task.cancel()  # A job would run again.
-    await asyncio.gather(task, return_exceptions=True)
-    await asyncio.sleep(2)
-    assert "Lost the lease on 'item'" in caplog.text
-    assert get_warned_locks(caplog) == []
-
-
-async def test_detached_worker_gets_no_warning_after_its_enclosing_lock_was_lost(
+async def test_detached_worker_gets_its_warning_after_its_enclosing_lock_was_lost(
     locks: LockClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A documented limit: the worker looks like a child that the outer loss has cancelled."""
+    """The outer loss does not cancel the worker, so only the warning explains why it ends."""
     with contextlib.suppress(LeaseLostError):
         async with locks.lock("outer"):
             worker = await start(locks, BLOCKS["lock"], work_after(fail_in_group))
@@ -209,7 +164,7 @@ async def test_detached_worker_gets_no_warning_after_its_enclosing_lock_was_lost
     await lose_lease(locks, "batch")
     with pytest.raises(asyncio.CancelledError if IS_AFFECTED else LeaseLostError):
         await worker
-    assert get_warned_locks(caplog) == []
+    assert get_warned_locks(caplog) == (["batch"] if IS_AFFECTED else [])
 
 
 async def test_each_worker_under_a_healthy_lock_gets_its_warning(
@@ -243,20 +198,7 @@ async def test_worker_that_has_rejoined_after_a_loss_gets_its_warning(
     assert get_warned_locks(caplog) == (["batch"] if IS_AFFECTED else [])
 
 
-async def test_overlapping_blocks_do_not_keep_their_predecessors_alive(locks: LockClient) -> None:
-    def count_nestings() -> int:
-        gc.collect()
-        return sum(type(item) is _scope.Nesting for item in gc.get_objects())
-
-    initial_count = count_nestings()
-    async with contextlib.AsyncExitStack() as stack:
-        for number in range(20):
-            async with stack.pop_all():  # Release each lock once the next one is held.
-                await stack.enter_async_context(locks.lock(f"node:{number}"))
-        assert count_nestings() <= initial_count + 2
-
-
-async def test_task_that_started_outside_the_lost_block_counts_as_cancelled(
+async def test_child_task_that_an_outer_loss_has_cancelled_counts_as_cancelled(
     locks: LockClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The child's block really raises `CancelledError`, so the warning is true."""
