@@ -18,8 +18,9 @@ from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
-from aiodlock import Lease, LeaseLostError, LockClient
+from aiodlock import Lease, LeaseLostError, LockClient, ServerUnreachableError
 from aiodlock.otel import OtelObserver
+from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 
 pytestmark = [pytest.mark.deep, pytest.mark.virtual]
@@ -29,6 +30,10 @@ ALERTS = {
     "LockLeaseLost": {
         "exp_labels": {"aiodlock_lock_name": "lost", "aiodlock_lock_lost_reason": "expired"},
         "exp_annotations": {"summary": "shop lost a lease (expired)"},
+    },
+    "LockAcquisitionsFailing": {
+        "exp_labels": {"aiodlock_lock_outcome": "unreachable"},
+        "exp_annotations": {"summary": "shop failed to acquire a lock (unreachable)"},
     },
     "LockWaitsAreLong": {
         "exp_labels": {"aiodlock_lock_name": "slow"},
@@ -42,7 +47,7 @@ ALERTS = {
 
 
 async def scrape_after_incidents(make_client: MakeClient) -> list[Sample]:
-    """Cause one event for each alert, and some harmless events. Return the exported samples."""
+    """Cause each incident except an outage, and some harmless events. Return the samples."""
     provider = MeterProvider([PrometheusMetricReader()])
     locks = make_client(observer=OtelObserver(meter_provider=provider, name_attribute=str))
     has_failed = asyncio.Event()
@@ -73,6 +78,22 @@ async def scrape_after_incidents(make_client: MakeClient) -> list[Sample]:
         await closing
         return scrape()
     finally:
+        provider.shutdown()
+
+
+async def scrape_after_outage(make_client: MakeClient, server: LockServer) -> list[Sample]:
+    """Stop the server while no lease is held, and then try to acquire a lock."""
+    provider = MeterProvider([PrometheusMetricReader()])
+    locks = make_client(observer=OtelObserver(meter_provider=provider))
+    try:
+        async with locks.lock("item"):
+            pass
+        server.kill()
+        with pytest.raises(ServerUnreachableError):
+            await locks.lock("item", wait_timeout=5).acquire()
+        return scrape()
+    finally:
+        server.restart()
         provider.shutdown()
 
 
@@ -153,7 +174,7 @@ def run_promtool(*arguments: str | Path) -> None:
 
 
 async def test_guide_matches_the_exporter_and_its_alerts_fire(
-    make_client: MakeClient, tmp_path: Path
+    make_client: MakeClient, server: LockServer, tmp_path: Path
 ) -> None:
     samples = await scrape_after_incidents(make_client)
     metrics = {re.sub("_(bucket|count|sum)$", "", sample.name) for sample in samples}
@@ -172,7 +193,7 @@ async def test_guide_matches_the_exporter_and_its_alerts_fire(
         # The first event creates the counters at minute 20, and a second one follows at minute 40.
         ([0] * 20 + [1] * 20 + [2] * 20, {19: set(), 20: events, 35: set(), 41: events, 55: set()}),
         # The incidents repeat every minute.
-        (range(30), {5: events, 20: set(ALERTS)}),
+        (range(30), {5: events, 20: {*events, "LockWaitsAreLong"}}),
         # A single failed scrape does not make an old event look new.
         ([*[1] * 20, None, *[1] * 20], {minute: set() for minute in range(15, 40)}),
     ]
@@ -181,5 +202,9 @@ async def test_guide_matches_the_exporter_and_its_alerts_fire(
     names = {sample.labels["aiodlock_lock_name"] for sample in healthy}
     assert names >= {"every", "cron", "leader", "bots", "bots:a"}
     cases.append(build_rule_test(healthy, range(30), {5: set(), 20: set()}))
+    outage = await scrape_after_outage(make_client, server)
+    failing = {"LockAcquisitionsFailing"}
+    firing = {19: set(), 20: failing, 35: set(), 41: failing, 55: set()}
+    cases.append(build_rule_test(outage, [0] * 20 + [1] * 20 + [2] * 20, firing))
     tests.write_text(json.dumps({"rule_files": [str(rules)], "tests": cases}))
     run_promtool("test", "rules", tests)

@@ -17,7 +17,7 @@ import pytest
 from redis.asyncio import Redis
 
 from aiodlock import Backoff, Lease, LockClient, LockTimeoutError, LostReason, WrongLockTypeError
-from aiodlock.testing import LockServer
+from aiodlock.testing import LockServer, lose_lease
 from tests.conftest import MakeClient
 from tests.support.cancellation import cancel_at_every_step
 from tests.support.holders import KEY, ensure_subscribed, has_queue_length
@@ -408,6 +408,41 @@ async def test_repeated_lease_losses_back_off(locks: LockClient, service: JobSer
     service.start(locks, every=3600, ttl=1, retry=Backoff(initial=1, maximum=60, jitter=0))
     await service.wait_for_runs(3, 15)
     assert service.gaps == pytest.approx([2 + 1, 2 + 2], abs=0.005)
+
+
+@pytest.mark.parametrize("every", [None, 3600], ids=["continuous", "periodic"])
+async def test_only_a_continuous_job_logs_its_starts_and_backoffs(
+    locks: LockClient, service: JobService, caplog: pytest.LogCaptureFixture, every: float | None
+) -> None:
+    """The first run fails, the second loses its lease, and the third is cancelled."""
+    caplog.set_level(logging.INFO, "aiodlock")
+    tokens = []
+
+    async def work(lease: Lease) -> None:
+        tokens.append(lease.fencing_token)
+        if len(tokens) == 1:
+            raise KeyError
+        await wait_for_cancellation()
+
+    service.body = work
+    job = service.start(locks, every=every, retry=Backoff(initial=1, maximum=60, jitter=0))
+    await service.wait_for_runs(2)
+    await lose_lease(locks, "n")
+    await service.wait_for_runs(3)
+    job.cancel()
+    await asyncio.wait([job])
+    assert service.gaps == pytest.approx([1, 2], abs=0.01)
+
+    records = [record for record in caplog.records if record.levelno == logging.INFO]
+    logged = [(record.getMessage(), vars(record)["lock_fencing_token"]) for record in records]
+    expected = [
+        ("Job 'n' started on this instance", tokens[0]),
+        ("Job 'n' backs off for up to 1.0 s", tokens[0]),
+        ("Job 'n' started on this instance", tokens[1]),
+        ("Job 'n' backs off for up to 2.0 s", tokens[1]),
+        ("Job 'n' started on this instance", tokens[2]),
+    ]
+    assert logged == (expected if every is None else [])
 
 
 async def test_leader_that_returns_because_of_a_loss_runs_again(
