@@ -474,6 +474,24 @@ async def test_delayed_request_does_not_restore_an_ended_lease(
     await lease.release()
 
 
+async def test_request_that_is_resent_after_the_release_does_not_restore_the_lease(
+    holder: LockClient, server: Any, redis: Redis, proxy: ChaosProxy
+) -> None:
+    """The release overtakes a request that got NOSCRIPT, and leaves no tombstone for it."""
+    async with holder.lock("a"):
+        pass  # Load the release script.
+    lease = await holder.lock("a", auto_extend=False).acquire()
+    await lose_lock(server, redis)
+    # Only the request that restores a lease contains the marker's value.
+    restores = proxy.delay_replies(0.05, matching=b"%040x" % server.replication_id)
+    extension = asyncio.ensure_future(lease.extend())
+    await wait_until(lambda: restores.hits)
+    assert await lease.release()
+    await asyncio.gather(extension, return_exceptions=True)
+    assert restores.hits == 2
+    assert not await redis.exists(KEYS.lock)
+
+
 async def test_scripts_match_the_model(server: Any, redis: Redis) -> None:
     """Run random calls against both, and compare the outcomes and the lock's owner."""
     server.replication_id = 1
