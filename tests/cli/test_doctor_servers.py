@@ -60,6 +60,7 @@ class DoctorResult:
         self.ok = {one["id"]: one["result"] for one in found if one["severity"] == "ok"}
         self.bad = {one["id"]: one["result"] for one in found if one["severity"] != "ok"}
         self.kinds = set(self.bad)
+        self.fixes = {one["id"]: one["fix"] for one in found if one["severity"] != "ok"}
 
 
 async def run_doctor(*urls: str, plan: DiagnosticsConfig = LONG_TIMEOUT_PLAN) -> DoctorResult:
@@ -179,6 +180,50 @@ async def test_misconfiguration_is_reported(
     assert (result.code, result.kinds) == (code, set(shows))
     assert all(word in result.bad[kind] for kind, word in shows.items())
     assert "resp2-only" not in older.kinds
+
+
+async def has_rewritten_aof(server: LockServer) -> bool:
+    """Return whether `INFO` shows the values that the documentation says to wait for."""
+    guide = (ROOT / "docs/operations/connections.md").read_text("utf-8")
+    expected = re.findall(r"`(aof_\w+):(\w+)`", guide)
+    assert expected
+    info = await redis_servers.get_info(server, "persistence")
+    return all(str(info[field]) == value for field, value in expected)
+
+
+@pytest.mark.parametrize("finding", ["aof-disabled", "restart-delay"])
+async def test_data_and_a_held_lock_survive_a_restart_after_the_persistence_fix(
+    finding: str, tmp_path: Path
+) -> None:
+    config = tmp_path / "server.conf"
+    config.write_text("save 3600 1\n")
+    orders = {f"order:{number}": str(number) for number in range(1000)}
+    async with AsyncExitStack() as stack:
+        server = await stack.enter_async_context(lock_server("--include", str(config)))
+        nodes = [server]
+        if finding == "restart-delay":
+            nodes += [await stack.enter_async_context(healthy_server()) for _ in range(NODES - 1)]
+        urls = [node.url for node in nodes]
+        async with Redis.from_url(server.url) as redis:
+            await redis.mset(orders)
+            await redis.save()
+        locks = await stack.enter_async_context(LockClient.from_url(server.url))
+        lease = await locks.lock("report", ttl=300).acquire()
+
+        fix = (await run_doctor(*urls)).fixes[finding]
+        settings = re.findall(r"`CONFIG SET (\w+ \w+)`", fix)
+        for setting in settings:
+            await execute_command(server, "CONFIG", "SET", *setting.split())
+        await wait_until(lambda: has_rewritten_aof(server))
+        config.write_text(config.read_text() + "\n".join(settings))
+        server.restart()
+
+        async with Redis.from_url(server.url, decode_responses=True) as redis:
+            assert await redis.mget(list(orders)) == list(orders.values())
+        async with LockClient.from_url(server.url) as rival:
+            assert await rival.lock("report").try_acquire() is None
+        assert await lease.release()
+        assert finding not in (await run_doctor(*urls)).kinds
 
 
 async def test_primary_replica_and_sentinel_get_distinct_findings() -> None:

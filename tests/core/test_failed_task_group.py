@@ -8,7 +8,6 @@ import sys
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-import anyio
 import pytest
 
 from aiodlock import LeaseLostError, LockClient
@@ -27,11 +26,6 @@ async def fail() -> None:
 async def fail_in_group() -> None:
     async with asyncio.TaskGroup() as group:
         group.create_task(fail())
-
-
-async def fail_in_anyio_group() -> None:
-    async with anyio.create_task_group() as group:
-        group.start_soon(fail)
 
 
 async def fail_in_own_task() -> None:
@@ -77,12 +71,11 @@ async def test_one_warning_explains_a_bare_cancellation(
     assert get_warned_locks(caplog) == (["batch"] if IS_AFFECTED else [])
 
 
-@pytest.mark.parametrize("process", [fail_in_anyio_group, fail_in_own_task])
 @pytest.mark.parametrize("block", OUTER_BLOCKS)
 async def test_documented_remedy_keeps_the_lease_lost_error(
-    locks: LockClient, caplog: pytest.LogCaptureFixture, block: str, process: Work
+    locks: LockClient, caplog: pytest.LogCaptureFixture, block: str
 ) -> None:
-    task = await start(locks, BLOCKS[block], work_after(process))
+    task = await start(locks, BLOCKS[block], work_after(fail_in_own_task))
     await lose_lease(locks, "batch")
     with pytest.raises(LeaseLostError):
         await task

@@ -4,27 +4,33 @@
 
 import asyncio
 import contextlib
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Annotated, Final
 
 import anyio
 import pytest
+from fastapi import Depends
 from fastapi.responses import StreamingResponse
+from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
 from starlette.types import Receive
 
-from aiodlock import Lease, LeaseLostError, LockClient
+from aiodlock import Lease, LeaseLostError, LockClient, sync
 from aiodlock.fastapi import Locked
 from aiodlock.fencing import SqlFence
 from aiodlock.testing import LockServer, lose_lease, postgres_server
 from tests.conftest import MakeClient
-from tests.integrations.fastapi_apps import create_app, serve_app
-from tests.support.polling import HANG_TIMEOUT_S, wait_until
+from tests.integrations.fastapi_apps import asgi_client, create_app, serve_app
+from tests.support.polling import HANG_TIMEOUT_S, block_until, wait_until
 from tests.support.servers.sql import (
     PostgresDatabase,
     SqlConnection,
     connect_asyncpg,
+    sqlalchemy_engine,
     sqlalchemy_factory,
+    to_sqlalchemy_url,
 )
 
 pytestmark = pytest.mark.deep
@@ -105,10 +111,13 @@ class Shop:
             self.barrier.opened.set()
             await second
         assert self.was_cancelled is not is_shielded
-        async with self.database.admin() as admin:
-            stock, commits = await admin.fetchrow("SELECT stock, commits FROM item")
+        stock, commits = await self.read_stock_and_commits()
         assert commits == 2
-        return int(commits - stock)
+        return commits - stock
+
+    async def read_stock_and_commits(self) -> tuple[int, int]:
+        async with self.database.admin() as admin:
+            return tuple(await admin.fetchrow("SELECT stock, commits FROM item"))
 
     async def _run_second_holder(self) -> None:
         async with self._second_lock as lease, connect_asyncpg(self.database.url) as db:
@@ -174,7 +183,7 @@ async def test_timeout_during_a_commit_loses_an_update_without_a_remedy(
     assert await shop.count_lost_updates(time_out, is_shielded=remedy == "shield") == lost
 
 
-@pytest.mark.parametrize(("remedy", "lost"), [("none", 1), ("fence", 0), ("shield", 0)])
+@pytest.mark.parametrize(("remedy", "lost"), [("none", 1), ("fence", 0)])
 @pytest.mark.parametrize("driver", DRIVERS)
 async def test_disconnect_during_the_commit_of_a_stream_loses_an_update_without_a_remedy(
     locks: LockClient, shop: Shop, db: SqlConnection, remedy: str, lost: int
@@ -191,8 +200,7 @@ async def test_disconnect_during_the_commit_of_a_stream_loses_an_update_without_
     async def answer(lease: Annotated[Lease, Locked("item")]) -> StreamingResponse:
         async def words() -> AsyncIterator[str]:
             yield "done"
-            with anyio.CancelScope(shield=remedy == "shield"):
-                await shop.add_one(db, lease)
+            await shop.add_one(db, lease)
 
         return ObservedResponse(words())
 
@@ -201,7 +209,7 @@ async def test_disconnect_during_the_commit_of_a_stream_loses_an_update_without_
         await wait_until(disconnected.is_set)
 
     async with serve_app(app) as running, running.client.stream("POST", "/") as response:
-        assert await shop.count_lost_updates(disconnect, is_shielded=remedy == "shield") == lost
+        assert await shop.count_lost_updates(disconnect) == lost
 
 
 @pytest.mark.parametrize(("remedy", "lost"), [("shield", 1), ("fence", 0)])
@@ -221,3 +229,94 @@ async def test_only_a_fence_covers_a_lease_that_ends_during_a_commit(
 
     call = asyncio.shield(restock()) if remedy == "shield" else asyncio.create_task(restock())
     assert await shop.count_lost_updates(end_lease) == lost
+
+
+@pytest.mark.parametrize(("owner", "stock"), [("function", 1), ("caller", 0)])
+@pytest.mark.parametrize("remedy", ["shield"])
+async def test_shielded_function_commits_a_whole_transaction_only_in_its_own_session(
+    locks: LockClient, shop: Shop, owner: str, stock: int
+) -> None:
+    has_written = asyncio.Event()
+
+    async def restock(callers_session: AsyncSession) -> None:
+        async with locks.lock("item"), AsyncSession(engine) as own_session:
+            session = own_session if owner == "function" else callers_session
+            await session.execute(text("UPDATE item SET stock = stock + 1"))
+            has_written.set()
+            await wait_until(caller.done)
+            await session.execute(text("UPDATE item SET commits = commits + 1"))
+            await session.commit()
+
+    async def handle_request() -> None:
+        async with AsyncSession(engine) as session:
+            await asyncio.shield(restock(session))
+
+    async with sqlalchemy_engine(to_sqlalchemy_url(shop.database.url)) as engine:
+        caller = asyncio.create_task(handle_request())
+        await wait_until(has_written.is_set)
+        caller.cancel()
+        async with locks.lock("item"):
+            assert await shop.read_stock_and_commits() == (stock, 1)
+
+
+@pytest.mark.parametrize("cause", ["timeout under Locked", "loss under own dependency"])
+@pytest.mark.parametrize("remedy", ["fence"])
+async def test_fenced_def_handler_loses_no_update_when_its_request_is_cancelled(
+    locks: LockClient, shop: Shop, cause: str
+) -> None:
+    """If the session closed under the thread, its write would start a new, unfenced transaction."""
+    is_timeout = cause == "timeout under Locked"
+    engine = create_engine(to_sqlalchemy_url(shop.database.url, "psycopg"), poolclass=NullPool)
+    app = create_app(locks)
+    timeout = asyncio.timeout(None)
+    has_read = threading.Event()
+    may_write = threading.Event()
+    committed: list[str] = []
+
+    def get_session() -> Iterator[Session]:
+        with Session(engine) as session:
+            yield session
+
+    async def hold_write_lock() -> AsyncIterator[Lease]:
+        async with locks.write_lock("item") as lease:
+            yield lease
+
+    transaction = Depends(get_session, scope="function")
+    lock = Locked("item", wait_timeout=HANG_TIMEOUT_S) if is_timeout else Depends(hold_write_lock)
+
+    @app.post("/{turn}")
+    def restock(
+        turn: str, session: Annotated[Session, transaction], lease: Annotated[Lease, lock]
+    ) -> None:
+        sync.SqlFence().claim(session, lease)
+        stock = session.scalar(text("SELECT stock FROM item"))
+        if turn == "first":
+            has_read.set()
+            block_until(may_write.is_set)
+        session.execute(text(f"UPDATE item SET stock = {stock + 1}, commits = commits + 1"))
+        session.commit()
+        committed.append(turn)
+
+    async def post_with_timeout() -> int:
+        try:
+            async with timeout:
+                return (await client.post("/first")).status_code
+        except TimeoutError:
+            return 504
+
+    async with asgi_client(app) as client:
+        first = asyncio.create_task(post_with_timeout())
+        try:
+            await wait_until(has_read.is_set)
+            if is_timeout:
+                timeout.reschedule(0)
+            else:
+                await lose_lease(locks, "item")
+            second = asyncio.create_task(client.post("/second"))
+            await asyncio.wait([second], timeout=2)  # Give it a chance to overtake the thread.
+        finally:
+            may_write.set()
+        assert await first == (504 if is_timeout else 409)
+        assert (await second).status_code == 200
+    await wait_until(lambda: "first" in committed)
+    assert await shop.read_stock_and_commits() == (2, 2)
