@@ -25,18 +25,21 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Annotated
 
-from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException
+from fastapi import Depends, FastAPI, HTTPException
 from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
 from sqlalchemy import String, select
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from aiodlock import LockClient
+from aiodlock import Lease, LockClient
 from aiodlock.fastapi import Locked, install
+from aiodlock.fencing import SqlFence
 from aiodlock.testing import lock_server
 
 locks = LockClient.from_url(os.environ.get("AIODLOCK_URL", "redis://localhost:6379"), ttl=10)
 engine = create_async_engine(os.environ.get("DATABASE_URL", "sqlite+aiosqlite:///shop.db"))
+Session = async_sessionmaker(engine)
+fence = SqlFence()
 
 
 class Base(DeclarativeBase):
@@ -76,8 +79,9 @@ def hash_token(token: str) -> str:
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     async with locks:
         # The lock comes before the transaction, so it is released after the commit.
-        async with locks.lock("setup"), AsyncSession(engine) as session, session.begin():
+        async with locks.lock("setup"), Session.begin() as session:
             await session.run_sync(lambda s: Base.metadata.create_all(s.connection()))
+            await fence.create_tables(session)
             if await session.get(Item, 1) is None:
                 session.add(Item(id=1, stock=5))
                 session.add(Customer(id=1, token_hash=hash_token(os.environ["API_TOKEN"])))
@@ -85,59 +89,38 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     await engine.dispose()
 
 
-async def get_session() -> AsyncIterator[AsyncSession]:
-    async with AsyncSession(engine) as session:
-        yield session
-        await session.commit()  # 4. Commit. Only then is the lock released (5).
-
-
-# Declared before Locked, this commits after the lease is checked and before the response.
-transaction = Depends(get_session, scope="function")
-Session = Annotated[AsyncSession, transaction]
-
-
 async def authenticate(
     bearer: Annotated[HTTPAuthorizationCredentials, Depends(HTTPBearer())],
 ) -> int:
     """Return the ID of the customer who sent the request."""
     query = select(Customer.id).where(Customer.token_hash == hash_token(bearer.credentials))
-    # The request's own session would keep its connection while the request waits for the lock.
-    async with AsyncSession(engine) as session:
+    # A session from a dependency would keep its connection while the request waits for the lock.
+    async with Session() as session:
         customer_id = await session.scalar(query)
     if customer_id is None:
         raise HTTPException(401, "Invalid token", headers={"WWW-Authenticate": "Bearer"})
     return customer_id
 
 
-async def write_receipt(customer_id: int, item_id: int) -> None:
-    async with AsyncSession(engine) as session, session.begin():
-        session.add(Receipt(customer_id=customer_id, item_id=item_id))
-
-
 app = FastAPI(lifespan=lifespan)
 install(app, locks)
 
 
-@app.post(
-    "/items/{item_id}/buy",
-    dependencies=[
-        Depends(authenticate),
-        transaction,
-        Locked("item:{item_id}", wait_timeout=30),  # 1. Acquire.
-    ],
-)
+@app.post("/items/{item_id}/buy")
 async def buy(
     item_id: int,
     customer_id: Annotated[int, Depends(authenticate)],
-    session: Session,
-    background: BackgroundTasks,
+    lease: Annotated[Lease, Locked("item:{item_id}", wait_timeout=30)],  # 1. Acquire.
 ) -> dict[str, int]:
-    item = await session.get(Item, item_id)  # 2. Read.
-    if item is None or item.stock == 0:
-        raise HTTPException(410, "Sold out")
-    item.stock -= 1  # 3. Write.
-    background.add_task(write_receipt, customer_id, item_id)
-    return {"process": os.getpid(), "stock": item.stock}
+    async with Session.begin() as session:
+        await fence.claim(session, lease)  # 2. Claim the fence.
+        item = await session.get(Item, item_id)  # 3. Read.
+        if item is None or item.stock == 0:
+            raise HTTPException(410, "Sold out")
+        item.stock -= 1  # 4. Write.
+        session.add(Receipt(customer_id=customer_id, item_id=item_id))
+        # 5. Leaving the block commits. The lock is released after the response.
+        return {"process": os.getpid(), "stock": item.stock}
 
 
 # Demo code: start two instances and send requests to both.

@@ -69,10 +69,16 @@ async def test_concurrent_purchases_sell_exactly_the_stock(
         assert (await sell("async/unlocked"))[0] > STOCK  # The negative control.
 
 
-# The control authenticates in the request's session, and reports an exhausted pool sooner.
+# The control authenticates in a session from a dependency, and reports an exhausted pool sooner.
+GET_SESSION = """
+async def get_session():
+    async with Session() as session:
+        yield session
+"""
 CONTROL_CHANGES = {
-    "Depends(HTTPBearer())],": "Depends(HTTPBearer())], session: Session,",
-    "async with AsyncSession(engine) as session:\n        customer_id =": "customer_id =",
+    "async def authenticate(": f"{GET_SESSION}async def authenticate(",
+    "Depends(HTTPBearer())],": "Depends(HTTPBearer())], session=Depends(get_session),",
+    "async with Session() as session:\n        customer_id =": "customer_id =",
     'shop.db"))': 'shop.db"), pool_timeout=3)',
 }
 

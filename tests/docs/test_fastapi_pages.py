@@ -1,0 +1,333 @@
+"""Run the FastAPI examples of the READMEs and the guides under concurrency and faults."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import httpx2
+import pytest
+from fastapi import FastAPI
+from redis.asyncio import Redis
+from sqlalchemy import event, text
+from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.util import await_only
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from aiodlock import Lease, LockClient
+from aiodlock.fastapi import Locked
+from aiodlock.fencing import SqlFence
+from aiodlock.testing import LockServer, lose_lease
+from conftest import DOCS_REDIS_URL, QUICKSTART_REDIS_URL
+from tests.integrations.fastapi_apps import RunningApp, asgi_client, create_app, serve_app
+from tests.support.polling import HANG_TIMEOUT_S, wait_until
+from tests.support.processes.base import ROOT, extract_code_blocks
+from tests.support.redis.keys import leftover_keys
+from tests.support.servers.sql import sqlalchemy_engine
+from tests.support.versions import needs_newer_fastapi
+
+BUY_PATH = "/items/1/buy"
+REJECT_UPDATES = "CREATE TRIGGER full BEFORE UPDATE ON chat BEGIN SELECT raise(ABORT, 'full'); END"
+
+
+def read_first_block(page: str, heading: str) -> str:
+    section = (ROOT / page).read_text("utf-8").partition(f"{heading}\n")[2]
+    return section.partition("```python\n")[2].partition("```")[0]
+
+
+def run_source(source: str, **names: Any) -> dict[str, Any]:
+    """Run an example that can use `names`, and return its variables."""
+    namespace = {"__name__": "__main__", **names}
+    exec(compile(source, "example", "exec", dont_inherit=True), namespace)
+    return namespace
+
+
+async def has_waiter(locks: LockClient, name: str) -> bool:
+    return (await locks.lock(name).inspect()).waiters == 1
+
+
+# The READMEs
+
+
+@pytest.mark.parametrize(
+    ("page", "heading"),
+    [("README.md", "### Lock a FastAPI route"), ("README.zh-CN.md", "### 给 FastAPI 接口加锁")],
+    ids=["English", "Chinese"],
+)
+async def test_readme_example_charges_each_invoice_one_request_at_a_time(
+    server: LockServer, page: str, heading: str
+) -> None:
+    """A charge takes 3 s, so the third request for an invoice would have to wait for 6 s."""
+    example = run_source(read_first_block(page, heading).replace(QUICKSTART_REDIS_URL, server.url))
+    app = example["app"]
+    async with example["lifespan"](app), asgi_client(app) as client:
+        requests = [client.post(f"/invoices/{number}/charge") for number in (7, 42, 42, 42)]
+        other, *same = [response.status_code for response in await asyncio.gather(*requests)]
+    assert other == 200
+    assert sorted(same) == [200, 200, 423]
+
+
+# The guide
+
+
+@asynccontextmanager
+async def open_shop(
+    server: LockServer, directory: Path, *changes: tuple[str, str]
+) -> AsyncIterator[tuple[httpx2.AsyncClient, AsyncEngine]]:
+    """Run the guide's first example with `changes`, and with limits that no test reaches."""
+    source = read_first_block("docs/integrations/fastapi.md", "# FastAPI")
+    for old, new in (
+        *changes,
+        ('"item:{item_id}"', '"item:{item_id}", ttl=300, wait_timeout=30'),
+        ("shop.db", f"{directory.as_posix()}/shop.db?timeout=30"),
+        (DOCS_REDIS_URL, server.url),
+    ):
+        assert source.count(old) == 1
+        source = source.replace(old, new)
+    example = run_source(source)
+    async with serve_app(example["app"]) as site:
+        site.client.headers["Connection"] = "close"  # Uvicorn closes it after an error anyway.
+        yield site.client, example["engine"]
+
+
+async def read_stock(engine: AsyncEngine) -> int:
+    async with engine.connect() as connection:
+        return int(await connection.scalar(text("SELECT stock FROM item")))
+
+
+@pytest.mark.realtime
+async def test_guide_example_sells_exactly_its_stock(server: LockServer, tmp_path: Path) -> None:
+    async with open_shop(server, tmp_path) as (client, engine):
+        responses = await asyncio.gather(*(client.post(BUY_PATH) for _ in range(5)))
+        assert sorted(response.status_code for response in responses) == [200, 200, 200, 410, 410]
+        assert await read_stock(engine) == 0
+
+
+@pytest.mark.realtime
+async def test_guide_example_sells_nothing_if_the_commit_fails(
+    server: LockServer, tmp_path: Path
+) -> None:
+    def fail(statement: str, **_: object) -> None:
+        if statement.startswith("UPDATE item"):  # The commit flushes it.
+            raise OSError("disk full")
+
+    async with open_shop(server, tmp_path) as (client, engine):
+        event.listen(engine.sync_engine, "after_cursor_execute", fail, named=True)
+        assert (await client.post(BUY_PATH)).status_code == 500
+        event.remove(engine.sync_engine, "after_cursor_execute", fail)
+        assert (await client.post(BUY_PATH)).json() == {"stock": 2}
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize(("has_claim", "lost_updates"), [(True, 0), (False, 1)])
+async def test_guide_example_needs_its_claim_if_the_lock_is_deleted_while_a_request_waits(
+    server: LockServer,
+    locks: LockClient,
+    redis: Redis,
+    tmp_path: Path,
+    has_claim: bool,
+    lost_updates: int,
+) -> None:
+    claims: list[str] = []
+    updates: list[str] = []
+    may_write = asyncio.Event()
+
+    def pause_first_update(statement: str, **_: object) -> None:
+        if "INSERT INTO" in statement and "aiodlock_fence" in statement:
+            claims.append(statement)
+        elif statement.startswith("UPDATE item"):
+            updates.append(statement)
+            if len(updates) == 1:
+                await_only(may_write.wait())
+
+    changes = [] if has_claim else [("await fence.claim(session, lease)", "pass")]
+    async with open_shop(server, tmp_path, *changes) as (client, engine):
+        event.listen(engine.sync_engine, "before_cursor_execute", pause_first_update, named=True)
+        first = asyncio.create_task(client.post(BUY_PATH))
+        await wait_until(lambda: updates)
+        second = asyncio.create_task(client.post(BUY_PATH))
+        await wait_until(lambda: has_waiter(locks, "item:1"))
+        await redis.delete("aiodlock:{item:1}")
+        await wait_until(lambda: second.done() or len(claims) == 2)
+        may_write.set()
+        assert (await first).status_code == 409  # It has committed nevertheless.
+        assert (await second).status_code == 200
+        assert await read_stock(engine) == 1 + lost_updates
+
+
+# The recipe for streams that write
+
+
+class Chat:
+    """The functions that the recipe leaves to its reader, with a fence and a SQLite database."""
+
+    def __init__(self, engine: AsyncEngine) -> None:
+        self.engine = engine
+        self.steps: list[str] = []
+        self.may_finish = asyncio.Event()
+        self.has_disconnected = asyncio.Event()
+
+    async def load(self, chat_id: int, lease: Lease) -> list[str]:
+        self.steps.append("load")
+        async with self.engine.begin() as connection:
+            await SqlFence().claim(connection, lease)
+            return list(json.loads(await connection.scalar(text("SELECT messages FROM chat"))))
+
+    async def generate(self, messages: list[str]) -> AsyncIterator[str]:
+        yield "turn "
+        await self.may_finish.wait()
+        yield str(len(messages) + 1)
+
+    async def save(self, chat_id: int, lease: Lease, messages: list[str]) -> None:
+        async with self.engine.begin() as connection:
+            await SqlFence().check(connection, lease)
+            update = text("UPDATE chat SET messages = :messages")
+            await connection.execute(update, {"messages": json.dumps(messages)})
+        self.steps.append("saved")
+
+    async def read_messages(self) -> Any:
+        async with self.engine.connect() as connection:
+            return json.loads(await connection.scalar(text("SELECT messages FROM chat")))
+
+    def create_app(self, locks: LockClient, *changes: tuple[str, str]) -> FastAPI:
+        page = "integrations/fastapi-lifecycle.md"
+        (source,) = extract_code_blocks(page, "## Streams that write")
+        for old, new in changes:
+            assert source.count(old) == 1
+            source = source.replace(old, new)
+        app = create_app(locks)
+        app.add_middleware(self._watch_for_disconnect)
+        run_source(
+            source,
+            app=app,
+            Locked=functools.partial(Locked, ttl=300, wait_timeout=HANG_TIMEOUT_S),
+            load=self.load,
+            generate=self.generate,
+            save=self.save,
+        )
+        return app
+
+    def _watch_for_disconnect(self, app: ASGIApp) -> ASGIApp:
+        async def call(scope: Scope, receive: Receive, send: Send) -> None:
+            async def watch() -> Message:
+                message = await receive()
+                if message["type"] == "http.disconnect":
+                    self.has_disconnected.set()
+                return message
+
+            await app(scope, watch, send)
+
+        return call
+
+
+@pytest.fixture
+async def chat(tmp_path: Path) -> AsyncIterator[Chat]:
+    async with sqlalchemy_engine(f"sqlite+aiosqlite:///{tmp_path}/chat.db?timeout=30") as engine:
+        async with engine.begin() as connection:
+            await SqlFence().create_tables(connection)
+            await connection.execute(text("CREATE TABLE chat AS SELECT '[]' AS messages"))
+        yield Chat(engine)
+
+
+@asynccontextmanager
+async def start_turn(site: RunningApp) -> AsyncIterator[AsyncIterator[str]]:
+    """Wait for the first word, and yield the remaining chunks. Disconnect when the block ends."""
+    async with site.client.stream("POST", "/chats/1") as response:
+        chunks = response.aiter_text()
+        assert "turn" in await anext(chunks)
+        yield chunks
+
+
+async def read_until_closed(chunks: AsyncIterator[str]) -> str:
+    """Return what arrives, whether or not the response looks complete."""
+    body = ""
+    with suppress(httpx2.RemoteProtocolError):
+        async for chunk in chunks:
+            body += chunk
+    return body
+
+
+@needs_newer_fastapi
+@pytest.mark.realtime
+async def test_turn_is_saved_before_the_next_holder_starts_after_a_disconnect(
+    locks: LockClient, chat: Chat
+) -> None:
+    async with serve_app(chat.create_app(locks)) as site:
+        async with start_turn(site):
+            second = asyncio.create_task(site.client.post("/chats/1"))
+            await wait_until(lambda: has_waiter(locks, "chat:1"))
+        await wait_until(chat.has_disconnected.is_set)
+        assert await has_waiter(locks, "chat:1")
+        chat.may_finish.set()
+        assert "[DONE]" in (await second).text
+    assert chat.steps == ["load", "saved", "load", "saved"]
+    assert await chat.read_messages() == ["turn 1", "turn 2"]
+
+
+@needs_newer_fastapi
+@pytest.mark.realtime
+@pytest.mark.parametrize("fault", ["noticed loss", "unnoticed loss", "failed save"])
+async def test_turn_that_is_not_saved_sends_no_end_marker(
+    locks: LockClient, redis: Redis, chat: Chat, fault: str
+) -> None:
+    async with serve_app(chat.create_app(locks)) as site, start_turn(site) as chunks:
+        if fault == "noticed loss":
+            await lose_lease(locks, "chat:1")
+        elif fault == "unnoticed loss":
+            await redis.delete("aiodlock:{chat:1}")
+            async with locks.lock("chat:1") as lease:
+                await chat.load(1, lease)
+            chat.may_finish.set()
+        else:
+            async with chat.engine.begin() as connection:
+                await connection.execute(text(REJECT_UPDATES))
+            chat.may_finish.set()
+        assert "[DONE]" not in await read_until_closed(chunks)
+    assert await chat.read_messages() == []
+    assert await leftover_keys(redis) == []
+
+
+@needs_newer_fastapi
+@pytest.mark.realtime
+async def test_early_return_from_the_stream_saves_the_turn_and_releases_the_lock(
+    locks: LockClient, redis: Redis, chat: Chat
+) -> None:
+    app = chat.create_app(locks, ("        yield word\n", "        yield word\n        return\n"))
+    async with serve_app(app) as site:
+        assert "[DONE]" not in (await site.client.post("/chats/1")).text
+        assert await leftover_keys(redis) == ["aiodlock:{chat:1}"]
+        chat.may_finish.set()
+    assert await chat.read_messages() == ["turn 1"]
+    assert await leftover_keys(redis) == []
+
+
+@needs_newer_fastapi
+@pytest.mark.realtime
+async def test_early_return_from_the_task_ends_the_stream(
+    locks: LockClient, redis: Redis, chat: Chat
+) -> None:
+    app = chat.create_app(locks, ('    reply = ""\n', "    return\n"))
+    async with serve_app(app) as site:
+        assert "[DONE]" in (await site.client.post("/chats/1")).text
+    assert chat.steps == ["load"]
+    assert await leftover_keys(redis) == []
+
+
+@needs_newer_fastapi
+@pytest.mark.realtime
+async def test_stream_with_an_invalid_body_gets_422(
+    locks: LockClient, redis: Redis, chat: Chat
+) -> None:
+    """FastAPI raises the error inside the task group, which would wrap it."""
+    app = chat.create_app(locks, ("async def chat(", "async def chat(message: dict[str, str],"))
+    chat.may_finish.set()
+    async with serve_app(app) as site:
+        assert (await site.client.post("/chats/1", json=[])).status_code == 422
+        assert "[DONE]" in (await site.client.post("/chats/1", json={"text": "hi"})).text
+    assert await chat.read_messages() == ["turn 1"]
+    assert await leftover_keys(redis) == []
