@@ -75,7 +75,7 @@ invoice = views.Invoice.objects.create()
 
 @transaction.non_atomic_requests
 @views.locks.locked("invoice:{invoice_id}")
-@transaction.atomic
+@transaction.atomic(durable=True)
 def decorated(request, invoice_id):
     return views.JsonResponse({"updated": views.Invoice.objects.update(is_paid=True)})
 
@@ -96,6 +96,55 @@ async def test_django_views_commit_under_their_lock_despite_atomic_requests(tmp_
     write_project("django.md", tmp_path, DJANGO_FILES)
     lines = await check_output("-c", DJANGO_COMMIT_SCRIPT, cwd=tmp_path)
     assert lines[-1] == "[{'paid': True}, {'refunded': True}, {'updated': 1}] [True, True, True]"
+
+
+# Prints the outcome of each view of the guide, and then the rows that exist.
+DJANGO_ATOMIC_REQUESTS_SCRIPT = """
+import django, test_settings
+from django.conf import settings
+test_settings.DATABASES["default"]["ATOMIC_REQUESTS"] = True
+options = {name: value for name, value in vars(test_settings).items() if name.isupper()}
+settings.configure(**options, ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="test")
+django.setup()
+
+from django.core.management import call_command
+from django.db import connection
+from django.test import Client
+from django.urls import path
+from shop import views
+
+call_command("migrate", verbosity=0)
+urlpatterns = [path("charge/<invoice_id>", views.charge), path("refund/<invoice_id>", views.refund)]
+for action, is_paid in (("charge", False), ("refund", True)):
+    invoice = views.Invoice.objects.create(is_paid=is_paid)
+    try:
+        outcome = Client().post(f"/{action}/{invoice.pk}").status_code
+    except RuntimeError as error:
+        outcome = error
+    invoice.refresh_from_db()
+    (claims,) = connection.cursor().execute("SELECT count(*) FROM aiodlock_fence").fetchone()
+    is_held = views.locks.lock(f"invoice:{invoice.pk}").inspect().held
+    print(f"RESULT {outcome}; paid: {invoice.is_paid}, claims: {claims}, held: {is_held}")
+"""
+DURABLE_ERROR = "A durable atomic block cannot be nested within another atomic block."
+
+
+async def run_under_atomic_requests(project: Path) -> list[str]:
+    lines = await check_output("-c", DJANGO_ATOMIC_REQUESTS_SCRIPT, cwd=project)
+    return [line.removeprefix("RESULT ") for line in lines if line.startswith("RESULT ")]
+
+
+async def test_django_views_raise_and_write_nothing_without_their_exemption(tmp_path: Path) -> None:
+    write_project("django.md", tmp_path, DJANGO_FILES)
+    assert await run_under_atomic_requests(tmp_path) == [
+        "200; paid: True, claims: 1, held: False",
+        "200; paid: False, claims: 2, held: False",
+    ]
+    replace_in_file(tmp_path / "shop/views.py", "@transaction.non_atomic_requests\n", "")
+    assert await run_under_atomic_requests(tmp_path) == [
+        f"{DURABLE_ERROR}; paid: False, claims: 0, held: False",
+        f"{DURABLE_ERROR}; paid: True, claims: 0, held: False",
+    ]
 
 
 # Prints the status of each view of the guide after a timeout, a lost lease and an outage.

@@ -6,6 +6,7 @@ import asyncio
 import importlib.metadata
 import json
 import re
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -282,6 +283,40 @@ async def test_second_taskiq_worker_takes_over_from_killed_worker(
         for _ in range(6):
             *_, after = (await other.expect_line("end 42")).split()
             assert int(after) > int(before)
+
+
+async def test_taskiq_tasks_that_hold_and_await_a_lock_survive_a_forced_shutdown(
+    server: LockServer, locks: LockClient, redis: Redis, tmp_path: Path
+) -> None:
+    """If a shutdown hook closed the client, the waiter would fail and be acknowledged."""
+
+    async def has_waiter() -> bool:
+        return (await locks.lock("invoice:42").inspect()).waiters == 1
+
+    changes = (
+        ("wait_timeout=2", "wait_timeout=60"),
+        ("range(3)", "range(2)"),
+        (RECORD_SNIPPET, "pass"),  # Let every task do the work.
+    )
+    command = ("-m", "taskiq", "worker", "tasks:broker", "--workers=1", "--wait-tasks-timeout=0.1")
+    write_files("Taskiq", server.url, tmp_path, *changes, (WORK_SNIPPET, "asyncio.sleep(3600)"))
+    async with PythonProcess(*command, cwd=tmp_path, env=BUFFERED_ENV) as stopped:
+        await check_output("enqueue.py", cwd=tmp_path)
+        await stopped.expect_line("begin 42")
+        await wait_until(has_waiter)
+        stopped.process.send_signal(signal.SIGTERM)
+        await stopped.wait_for_exit()
+    assert "end 42" not in stopped.output
+    assert (await redis.xpending("taskiq", "taskiq"))["pending"] == 2, stopped.output
+
+    # Taskiq redelivers only when a new task arrives, here for another invoice.
+    redelivery = (("idle_timeout=60_000", "idle_timeout=1_000"), ("kiq(42)", "kiq(7)"))
+    write_files("Taskiq", server.url, tmp_path, *changes, *redelivery)
+    async with PythonProcess(*command, cwd=tmp_path, env=BUFFERED_ENV) as restarted:
+        await asyncio.sleep(1.0)  # Wait for idle_timeout to pass on the server's clock.
+        await check_output("enqueue.py", cwd=tmp_path)
+        for _ in range(2):
+            await restarted.expect_line("end 42")
 
 
 async def test_worker_adopts_lease_handed_over_by_request(
