@@ -32,6 +32,7 @@ from tests.support.servers.sql import sqlalchemy_engine
 from tests.support.versions import needs_newer_fastapi
 
 BUY_PATH = "/items/1/buy"
+EARLY_RETURN = ("        yield word\n", "        yield word\n        return\n")
 REJECT_UPDATES = "CREATE TRIGGER full BEFORE UPDATE ON chat BEGIN SELECT raise(ABORT, 'full'); END"
 
 
@@ -171,6 +172,7 @@ class Chat:
         self.steps: list[str] = []
         self.may_finish = asyncio.Event()
         self.has_disconnected = asyncio.Event()
+        self.has_ended = asyncio.Event()
 
     async def load(self, chat_id: int, lease: Lease) -> list[str]:
         self.steps.append("load")
@@ -180,7 +182,11 @@ class Chat:
 
     async def generate(self, messages: list[str]) -> AsyncIterator[str]:
         yield "turn "
-        await self.may_finish.wait()
+        try:
+            await asyncio.wait_for(self.may_finish.wait(), HANG_TIMEOUT_S)
+        except asyncio.CancelledError:
+            self.steps.append("cancelled")
+            raise
         yield str(len(messages) + 1)
 
     async def save(self, chat_id: int, lease: Lease, messages: list[str]) -> None:
@@ -189,6 +195,11 @@ class Chat:
             update = text("UPDATE chat SET messages = :messages")
             await connection.execute(update, {"messages": json.dumps(messages)})
         self.steps.append("saved")
+
+    async def report_end(self) -> AsyncIterator[None]:
+        """A dependency that sets `has_ended` once the response and later dependencies are done."""
+        yield
+        self.has_ended.set()
 
     async def read_messages(self) -> Any:
         async with self.engine.connect() as connection:
@@ -209,6 +220,7 @@ class Chat:
             load=self.load,
             generate=self.generate,
             save=self.save,
+            report_end=self.report_end,
         )
         return app
 
@@ -294,10 +306,24 @@ async def test_turn_that_is_not_saved_sends_no_end_marker(
 
 @needs_newer_fastapi
 @pytest.mark.realtime
+async def test_lease_lost_after_the_response_cancels_the_task_even_if_its_group_comes_first(
+    locks: LockClient, chat: Chat
+) -> None:
+    path = '"/chats/{chat_id}",'
+    group_first = (path, f"{path} dependencies=[Depends(get_task_group), Depends(report_end)],")
+    async with serve_app(chat.create_app(locks, group_first, EARLY_RETURN)) as site:
+        await site.client.post("/chats/1")
+        await wait_until(chat.has_ended.is_set)
+        await lose_lease(locks, "chat:1")
+    assert chat.steps == ["load", "cancelled"]
+
+
+@needs_newer_fastapi
+@pytest.mark.realtime
 async def test_early_return_from_the_stream_saves_the_turn_and_releases_the_lock(
     locks: LockClient, redis: Redis, chat: Chat
 ) -> None:
-    app = chat.create_app(locks, ("        yield word\n", "        yield word\n        return\n"))
+    app = chat.create_app(locks, EARLY_RETURN)
     async with serve_app(app) as site:
         assert "[DONE]" not in (await site.client.post("/chats/1")).text
         assert await leftover_keys(redis) == ["aiodlock:{chat:1}"]

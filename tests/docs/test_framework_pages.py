@@ -55,15 +55,19 @@ async def test_django_guide(tmp_path: Path) -> None:
     assert any(line.startswith("Ran 1 test ") for line in lines)
 
 
-# Records whether the lock is held when each view of the guide commits, and one with decorators.
-DJANGO_COMMIT_SCRIPT = """
+# Sets up two databases that both have `ATOMIC_REQUESTS`.
+DJANGO_SETUP = """
 import django, test_settings
 from django.conf import settings
-test_settings.DATABASES["default"]["ATOMIC_REQUESTS"] = True
+database = {**test_settings.DATABASES["default"], "ATOMIC_REQUESTS": True}
+test_settings.DATABASES = {"default": {**database}, "other": {**database}}
 options = {name: value for name, value in vars(test_settings).items() if name.isupper()}
 settings.configure(**options, ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="test")
 django.setup()
+"""
 
+# Records whether the lock is held when each view of the guide commits, and one with decorators.
+DJANGO_COMMIT_SCRIPT = """
 from django.core.management import call_command
 from django.db import connection, transaction
 from django.test import Client
@@ -94,19 +98,12 @@ print([Client().post(f"/{view.__name__}/{invoice.pk}").json() for view in all_vi
 
 async def test_django_views_commit_under_their_lock_despite_atomic_requests(tmp_path: Path) -> None:
     write_project("django.md", tmp_path, DJANGO_FILES)
-    lines = await check_output("-c", DJANGO_COMMIT_SCRIPT, cwd=tmp_path)
+    lines = await check_output("-c", DJANGO_SETUP + DJANGO_COMMIT_SCRIPT, cwd=tmp_path)
     assert lines[-1] == "[{'paid': True}, {'refunded': True}, {'updated': 1}] [True, True, True]"
 
 
 # Prints the outcome of each view of the guide, and then the rows that exist.
 DJANGO_ATOMIC_REQUESTS_SCRIPT = """
-import django, test_settings
-from django.conf import settings
-test_settings.DATABASES["default"]["ATOMIC_REQUESTS"] = True
-options = {name: value for name, value in vars(test_settings).items() if name.isupper()}
-settings.configure(**options, ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="test")
-django.setup()
-
 from django.core.management import call_command
 from django.db import connection
 from django.test import Client
@@ -130,7 +127,7 @@ DURABLE_ERROR = "A durable atomic block cannot be nested within another atomic b
 
 
 async def run_under_atomic_requests(project: Path) -> list[str]:
-    lines = await check_output("-c", DJANGO_ATOMIC_REQUESTS_SCRIPT, cwd=project)
+    lines = await check_output("-c", DJANGO_SETUP + DJANGO_ATOMIC_REQUESTS_SCRIPT, cwd=project)
     return [line.removeprefix("RESULT ") for line in lines if line.startswith("RESULT ")]
 
 
@@ -145,6 +142,42 @@ async def test_django_views_raise_and_write_nothing_without_their_exemption(tmp_
         f"{DURABLE_ERROR}; paid: False, claims: 0, held: False",
         f"{DURABLE_ERROR}; paid: True, claims: 0, held: False",
     ]
+
+
+# Follows the advice for a class-based view whose data is in a second database.
+DJANGO_TWO_DATABASES_SCRIPT = """
+from django.core.management import call_command
+from django.db import connections, transaction
+from django.test import Client
+from django.urls import path
+from django.views import View
+from shop.views import Invoice, JsonResponse, SqlFence, locks
+
+class Create(View):
+    @transaction.non_atomic_requests(using="default")
+    @transaction.non_atomic_requests(using="other")
+    def dispatch(self, *args, **kwargs):
+        return super().dispatch(*args, **kwargs)
+
+    def post(self, request):
+        in_transaction = [each.alias for each in connections.all() if each.in_atomic_block]
+        with locks.lock("invoices") as lease, transaction.atomic(using="other", durable=True):
+            SqlFence().claim(connections["other"], lease)
+            Invoice.objects.using("other").create()
+        return JsonResponse({"open while waiting": in_transaction})
+
+call_command("migrate", database="other", verbosity=0)
+urlpatterns = [path("", Create.as_view())]
+print(Client().post("/").json(), Invoice.objects.using("other").count())
+"""
+
+
+async def test_class_based_django_view_waits_outside_the_transactions_of_two_databases(
+    tmp_path: Path,
+) -> None:
+    write_project("django.md", tmp_path, DJANGO_FILES)
+    lines = await check_output("-c", DJANGO_SETUP + DJANGO_TWO_DATABASES_SCRIPT, cwd=tmp_path)
+    assert lines[-1] == "{'open while waiting': []} 1"
 
 
 # Prints the status of each view of the guide after a timeout, a lost lease and an outage.
