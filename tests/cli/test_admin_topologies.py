@@ -7,6 +7,7 @@ import json
 import signal
 from collections.abc import AsyncIterator
 from contextlib import aclosing
+from subprocess import PIPE
 
 import pytest
 import redis
@@ -166,7 +167,11 @@ async def test_ls_and_show_tolerate_dead_quorum_minority(
     listed, shown = await quorum_cli("ls"), await quorum_cli("show", "n", "--json")
     assert "1795992912345678" in listed.out
     assert f"localhost:{nodes.servers[2].port} is unreachable" in listed.err
-    assert (await quorum_cli("ls", "--json")).json["is_complete"] is False
+    for pattern in ("*", "no such lock"):
+        incomplete = await quorum_cli("ls", pattern, "--json")
+        assert (incomplete.code, incomplete.json["is_complete"]) == (0, False)
+        (note,) = incomplete.err.splitlines()
+        assert f"localhost:{nodes.servers[2].port} is unreachable" in note
     assert shown.json["held"] is True
     assert [node["error"] is None for node in shown.json["nodes"]] == [True, True, False]
 
@@ -225,6 +230,22 @@ async def test_ls_watch_prints_successive_listings_to_a_pipe(
     assert all(
         first["timestamp"] < second["timestamp"] for first, second in itertools.pairwise(rounds)
     )
+
+
+async def test_ls_watch_reports_truncated_json_on_stderr(
+    server: LockServer, locks: LockClient
+) -> None:
+    command = ("-m", "aiodlock", "ls", "--watch", "0.1", "--json", "--limit", "1")
+    async with (
+        locks.multi_lock("a", "b"),
+        PythonProcess(*command, "--url", server.url, stderr=PIPE) as program,
+    ):
+        await program.expect_line("locks")
+        program.process.terminate()
+        assert await program.wait_for_exit() == 0
+        _, stderr = await program.process.communicate()
+    assert b"increase --limit" in stderr
+    assert all(json.loads(line)["is_complete"] is False for line in program.lines)
 
 
 WATCH_COMMAND = (*PROGRAM, "ls", "--watch", "0.1")

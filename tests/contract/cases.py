@@ -1030,6 +1030,22 @@ async def multi_lock_acquires_all_or_none(harness: BackendHarness) -> None:
     assert await harness.leftovers(ignore_tombstones=True) == []
 
 
+@timed_case
+async def failed_multi_lock_does_not_block_the_next_attempt(harness: BackendHarness) -> None:
+    """The earlier lock is free as soon as a refused or timed-out multi-lock raises its error."""
+    client, other_client = await new_client_pair(harness)
+    async with other_client.lock("b").acquire(wait_timeout=5):
+        for wait_timeout in (0, 2):
+            with pytest.raises(LockTimeoutError):
+                async with client.multi_lock("a", "b", wait_timeout=wait_timeout):
+                    pytest.fail("entered")
+            lease = await client.lock("a").try_acquire()
+            assert lease is not None
+            await lease.release()
+        await finish_cleanup(client)
+    assert await harness.leftovers(ignore_tombstones=True) == []
+
+
 async def are_free(harness: BackendHarness, *names: str) -> bool:
     """Return whether none of the locks is held."""
     return [await harness.get_value(name) for name in names] == [None] * len(names)
@@ -1381,5 +1397,6 @@ SHARED_LOCK_EXCLUSIONS: Final = {
     "min_hold_delays_next_acquisition": UNSUPPORTED_OPTION_REASON,
     "inspect_and_listing_report_a_cooldown": UNSUPPORTED_OPTION_REASON,
     "multi_lock_acquires_all_or_none": EXCLUSIVE_ONLY_REASON,
+    "failed_multi_lock_does_not_block_the_next_attempt": EXCLUSIVE_ONLY_REASON,
     "election_reports_leader_and_elects_successor": EXCLUSIVE_ONLY_REASON,
 }

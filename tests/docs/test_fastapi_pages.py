@@ -21,7 +21,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from aiodlock import Lease, LockClient
 from aiodlock.fastapi import Locked
-from aiodlock.fencing import SqlFence
+from aiodlock.fencing import Grant, SqlFence
 from aiodlock.testing import LockServer, lose_lease
 from conftest import DOCS_REDIS_URL, QUICKSTART_REDIS_URL
 from tests.integrations.fastapi_apps import RunningApp, asgi_client, create_app, serve_app
@@ -33,6 +33,7 @@ from tests.support.versions import needs_newer_fastapi
 
 BUY_PATH = "/items/1/buy"
 EARLY_RETURN = ("        yield word\n", "        yield word\n        return\n")
+JSON_LINES = (", response_class=EventSourceResponse", "")
 REJECT_UPDATES = "CREATE TRIGGER full BEFORE UPDATE ON chat BEGIN SELECT raise(ABORT, 'full'); END"
 
 
@@ -161,6 +162,21 @@ async def test_guide_example_needs_its_claim_if_the_lock_is_deleted_while_a_requ
         assert await read_stock(engine) == 1 + lost_updates
 
 
+@pytest.mark.realtime
+async def test_guide_example_takes_nothing_back_after_a_later_holder_has_claimed_the_item(
+    server: LockServer, tmp_path: Path
+) -> None:
+    route = read_first_block("docs/integrations/fastapi.md", "## Lock names")
+    add_route = ("install(app, locks)\n", f"install(app, locks)\n{route}")
+    async with open_shop(server, tmp_path, add_route, ("ttl=10", "ttl=300")) as (client, engine):
+        client.headers["X-Item-Id"] = "1"
+        assert (await client.post("/returns")).json() == 4
+        async with engine.begin() as connection:
+            await SqlFence().claim(connection, Grant("item:1", 2**53 - 1))
+        assert (await client.post("/returns")).status_code == 409
+        assert await read_stock(engine) == 4
+
+
 # The recipe for streams that write
 
 
@@ -284,10 +300,11 @@ async def test_turn_is_saved_before_the_next_holder_starts_after_a_disconnect(
 @needs_newer_fastapi
 @pytest.mark.realtime
 @pytest.mark.parametrize("fault", ["noticed loss", "unnoticed loss", "failed save"])
+@pytest.mark.parametrize("changes", [[], [JSON_LINES]], ids=["events", "lines"])
 async def test_turn_that_is_not_saved_sends_no_end_marker(
-    locks: LockClient, redis: Redis, chat: Chat, fault: str
+    locks: LockClient, redis: Redis, chat: Chat, fault: str, changes: list[tuple[str, str]]
 ) -> None:
-    async with serve_app(chat.create_app(locks)) as site, start_turn(site) as chunks:
+    async with serve_app(chat.create_app(locks, *changes)) as site, start_turn(site) as chunks:
         if fault == "noticed loss":
             await lose_lease(locks, "chat:1")
         elif fault == "unnoticed loss":

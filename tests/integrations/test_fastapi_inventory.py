@@ -11,6 +11,7 @@ import aiohttp
 import pytest
 from redis.asyncio import Redis
 
+from aiodlock.fencing import Grant, SqlFence
 from aiodlock.testing import LockServer
 from tests.support.polling import wait_until
 from tests.support.processes.base import ROOT, PythonProcess
@@ -92,9 +93,6 @@ async def test_authenticated_purchases_exhaust_the_pool_only_if_waiters_hold_con
         async with http.post(f"{address}/items/1/buy", headers=headers) as response:
             return response.status
 
-    async def has_all_receipts() -> bool:
-        return bool(await database.fetchval("SELECT count(*) FROM receipt") == STOCK)
-
     source = (ROOT / "docs/examples/fastapi_inventory.py").read_text()
     for old, new in CONTROL_CHANGES.items() if variant == "control" else ():
         assert source.count(old) == 1
@@ -125,4 +123,11 @@ async def test_authenticated_purchases_exhaust_the_pool_only_if_waiters_hold_con
         else:
             assert Counter(await asyncio.gather(*purchases)) == {200: STOCK, 410: 100 - STOCK}
             assert await database.fetchval("SELECT stock FROM item") == 0
-            await wait_until(has_all_receipts)
+            assert await database.fetchval("SELECT count(*) FROM receipt") == STOCK
+
+            # Once a later holder has claimed the item, the example must reject a purchase.
+            async with database.transaction():
+                await SqlFence().claim(database, Grant("item:1", 2**53 - 1))
+                await database.execute("UPDATE item SET stock = 1")
+            assert await buy() == 409
+            assert await database.fetchval("SELECT stock FROM item") == 1

@@ -150,6 +150,17 @@ async def test_template_refuses_a_model_of_path_parameters(
     assert await leftover_keys(redis) == []
 
 
+async def test_template_can_use_an_int_beside_a_model_of_path_parameters(locks: LockClient) -> None:
+    app = create_app(locks)
+
+    @app.get("/{x}", dependencies=[Depends(take_key)])
+    async def handler(x: int, lease: Annotated[Lease, Locked("item:{x}")]) -> str:
+        return lease.name
+
+    async with asgi_client(app) as client:
+        assert (await client.get("/042")).json() == "item:42"
+
+
 async def test_name_dependency_can_take_a_model_of_path_parameters(locks: LockClient) -> None:
     async def get_name(key: Key) -> str:
         return f"item:{key.x}"

@@ -19,7 +19,7 @@ from aiodlock import Lease, LockClient
 from aiodlock.fastapi import Locked
 from aiodlock.testing import lose_lease
 from tests.integrations.fastapi_apps import asgi_client, create_app, serve_app
-from tests.support.polling import HANG_TIMEOUT_S, wait_until
+from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
 from tests.support.redis.keys import leftover_keys
 from tests.support.versions import needs_newer_fastapi
 
@@ -127,6 +127,26 @@ async def test_lost_lease_stops_a_stream(
             async for chunk in chunks:
                 assert "done" not in chunk
     assert stream.steps == ["begin"]
+
+
+@every_format
+async def test_lost_lease_cancels_a_dependency_of_an_async_stream(
+    app: FastAPI, locks: LockClient, stream: Stream, body_format: str
+) -> None:
+    """If the route counted as threaded, the dependency would go on without the lock."""
+    is_loading = asyncio.Event()
+
+    async def load() -> None:
+        is_loading.set()
+        await wait_for_cancellation()
+
+    add_route(app, body_format, stream.awaiting, Locked("chat"), Depends(load))
+    async with asgi_client(app) as client:
+        request = asyncio.create_task(client.get("/"))
+        await wait_until(is_loading.is_set)
+        await lose_lease(locks, "chat")
+        assert (await request).status_code == 409
+    assert stream.steps == []
 
 
 @every_format

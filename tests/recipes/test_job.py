@@ -635,6 +635,7 @@ async def test_job_cancelled_at_any_step_leaves_no_state(locks: LockClient, redi
         ({"ttl": 5, "max_hold": 4}, ValueError, r"max_hold .* at least 5"),
         ({"name": ""}, ValueError, "non-empty"),
         ({"work": time.sleep}, TypeError, r"aiodlock\.run_in_thread"),
+        ({"work": lambda: asyncio.sleep(1)}, TypeError, r"functools\.partial"),
         ({"work": asyncio.wait_for}, TypeError, r"one argument \(the lease\) or no arguments"),
         ({"work": wait_for_cancellation()}, TypeError, "async function"),
     ],
