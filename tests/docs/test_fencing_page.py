@@ -1,8 +1,10 @@
-"""Follow the fencing page's advice for a session that has several engines."""
+"""Follow the fencing page's advice for a session that has several engines, and for messages."""
 
 from __future__ import annotations
 
+import asyncio
 import re
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -11,11 +13,16 @@ import sqlalchemy
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
+from aiodlock import LockClient, StaleFenceError
 from aiodlock.fencing import Grant, SqlFence
-from tests.support.processes.base import ROOT
+from tests.conftest import MakeClient
+from tests.support.processes.base import ROOT, extract_code_blocks, run_async_block
 from tests.support.servers.sql import sqlalchemy_engine, to_sqlalchemy_url
 
 pytestmark = pytest.mark.realtime
+
+READ_TOTAL = sqlalchemy.text("SELECT total FROM accounts")
+WRITE_TOTAL = sqlalchemy.text("UPDATE accounts SET total = :total")
 
 
 class Base(DeclarativeBase):
@@ -70,3 +77,50 @@ async def test_claim_is_made_in_the_database_of_the_data_only_as_advised(
         assert await count_rows(accounts, "account") == 1
         assert await count_rows(accounts, "aiodlock_fence") == int(follows_advice)
         assert await count_rows(default, "aiodlock_fence") == int(not follows_advice)
+
+
+@pytest.fixture
+async def bank(tmp_path: Path) -> AsyncIterator[AsyncEngine]:
+    """Yield a database with the fence's tables and one empty account."""
+    async with sqlalchemy_engine(to_sqlalchemy_url(f"{tmp_path}/bank.db")) as engine:
+        async with engine.begin() as db:
+            await SqlFence().create_tables(db)
+            await db.execute(sqlalchemy.text("CREATE TABLE accounts AS SELECT 0 AS total"))
+        yield engine
+
+
+async def test_message_with_a_token_is_lost_if_its_sender_does_not_wait(
+    locks: LockClient, bank: AsyncEngine
+) -> None:
+    async with locks.lock("account:1") as lease:
+        queued = {"lock": lease.name, "fencing_token": lease.fencing_token}
+    (source,) = extract_code_blocks("primitives/fencing-tokens.md", "## Tokens in messages")
+    example: dict[str, Any] = {
+        "locks": locks,
+        "engine": bank,
+        "fence": SqlFence(),
+        "text": sqlalchemy.text,
+    }
+    await run_async_block(source, example)
+    with pytest.raises(StaleFenceError):
+        await example["handle"](queued)
+
+
+async def test_receivers_that_take_the_lock_save_each_message_once_in_any_order(
+    make_client: MakeClient, bank: AsyncEngine
+) -> None:
+    """Message `n` deposits `10**n`, so each digit of the total counts the saves of one message."""
+    fence = SqlFence()
+
+    async def receive(*message_ids: int) -> None:
+        locks = make_client()
+        for message_id in message_ids:
+            async with locks.lock("account:1") as lease, bank.begin() as db:
+                await fence.claim(db, lease)
+                if await fence.claim_once(db, f"deposit:{message_id}"):
+                    total = await db.scalar(READ_TOTAL)
+                    await db.execute(WRITE_TOTAL, {"total": total + 10**message_id})
+
+    await asyncio.gather(receive(4, 2, 2, 0, 3), receive(4, 1, 3, 1, 0))
+    async with bank.connect() as db:
+        assert await db.scalar(READ_TOTAL) == 11111

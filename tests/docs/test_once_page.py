@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import ast
 import asyncio
+import re
 from typing import Any
 
 import aiosqlite
 import pytest
+from pydantic import BaseModel, Field
 
 from aiodlock import LeaseLostError, LockClient
 from tests.conftest import MakeClient
 from tests.support.polling import wait_for_cancellation
-from tests.support.processes.base import extract_code_blocks
+from tests.support.processes.base import extract_code_blocks, run_async_block
 
 
 async def test_example_discards_the_result_for_a_url(locks: LockClient) -> None:
@@ -24,12 +25,45 @@ async def test_example_discards_the_result_for_a_url(locks: LockClient) -> None:
         fetched.append(url)
 
     example: dict[str, Any] = {"locks": locks}
-    code = compile(source, "once.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
     for _ in range(2):
-        await eval(code, example)
+        await run_async_block(source, example)
         await fetch_page(example["url"])
         await fetch_page(example["url"])
     assert fetched == [example["url"]] * 2
+
+
+class Payment(BaseModel):
+    payment_id: str = Field(alias="paymentId")
+    receipt_url: str | None = Field(default=None, alias="receiptUrl")
+
+
+async def test_model_with_aliases_comes_back_equal_and_is_charged_once(locks: LockClient) -> None:
+    charges = []
+
+    def call_provider(order_id: int) -> Any:
+        charges.append(example["Receipt"](id=order_id, paymentId="p1", receiptUrl="/receipts/1"))
+        return charges[-1]
+
+    (source,) = extract_code_blocks("primitives/once.md", "## Serialization")
+    source = source.replace("Receipt(BaseModel)", "Receipt(Payment)")
+    source = source.replace("Receipt(id=order_id)", "call_provider(order_id)")
+    example: dict[str, Any] = {"locks": locks, "Payment": Payment, "call_provider": call_provider}
+    exec(source, example)
+    receipts = [await example["charge"](7) for _ in range(3)]
+    assert len(charges) == 1
+    assert receipts == charges * 3
+
+
+async def test_hint_in_the_error_restores_a_model_with_aliases(locks: LockClient) -> None:
+    async def charge() -> Payment:
+        return Payment(paymentId="p1", receiptUrl="/receipts/1")
+
+    with pytest.raises(TypeError) as refused:
+        locks.once("charge", result_ttl=60)(charge)
+    hint = re.search(r"use (dumps=.+) and (loads=.+), which", str(refused.value))
+    assert hint is not None
+    options = eval(f"dict({hint[1]}, {hint[2]})", {"Model": Payment})
+    assert await locks.once("charge", result_ttl=60, **options)(charge)() == await charge()
 
 
 @pytest.mark.realtime

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import asyncio
 import contextlib
 import os
@@ -11,7 +12,7 @@ import sys
 from asyncio.subprocess import DEVNULL, PIPE, STDOUT
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 from tests.support.internals import _make_parent_death_hook
 from tests.support.polling import wait_until
@@ -173,7 +174,7 @@ def extract_code_blocks(page: str, heading: str) -> list[str]:
 
     path = ROOT / "docs" / page
     document = Document.parse(str(path), CodeBlockParser("python", conftest.run_code_block))
-    begin = document.text.index(f"\n{heading}\n")
+    begin = f"\n{document.text}".index(f"\n{heading}\n")  # The title is on the first line.
     level = heading.partition(" ")[0]
     end = document.text.find(f"\n{level} ", begin + 1)
     return [
@@ -182,3 +183,9 @@ def extract_code_blocks(page: str, heading: str) -> list[str]:
         if begin < example.start and (end < 0 or example.start < end)
         if document.text.startswith("```", example.start)  # Skip invisible code blocks.
     ]
+
+
+async def run_async_block(source: str, namespace: dict[str, Any]) -> None:
+    """Run a code block that has a top-level `await`, with `namespace` as its global variables."""
+    code = compile(source, "example", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
+    await eval(code, namespace)
