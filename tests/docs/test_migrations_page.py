@@ -26,6 +26,11 @@ down_revision = {previous!r}
 def upgrade():
     {body}
 """
+SET_LOCK_TIMEOUT = """
+from alembic import context
+
+context.config.attributes["connection"].exec_driver_sql("SET lock_timeout = '60s'")
+"""
 REVISIONS = {
     "table": 'op.execute("CREATE TABLE invoices (id BIGINT)")',
     "index": """with op.get_context().autocommit_block():
@@ -84,7 +89,13 @@ async def test_ordinary_revisions_and_a_concurrent_index_are_committed(
         with pytest.raises(AssertionError):
             await example["migrate_with_alembic"](engine, locks)
 
-    await run_async_block(follow_advice(page, source).replace(DOCS_REDIS_URL, server.url), example)
+    advised = follow_advice(page, source).replace(DOCS_REDIS_URL, server.url)
+    await run_async_block(advised.replace('"head"', '"index"'), example)
+
+    # In a later deployment, env.py runs a statement first. Alembic then commits nothing itself.
+    env = tmp_path / "migrations/env.py"
+    env.write_text(SET_LOCK_TIMEOUT + env.read_text())
+    await run_async_block(advised, example)
 
     async with PostgresDatabase(url).admin() as database:
         assert await database.fetchval("SELECT version_num FROM alembic_version") == "row"
