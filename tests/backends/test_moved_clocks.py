@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import time
 from collections.abc import Callable, Iterator
@@ -15,11 +14,10 @@ from redis.asyncio import Redis
 
 from aiodlock import LeaseLostError, LockClient, LostReason, ServerUnreachableError
 from aiodlock.testing import LockServer, lock_server, postgres_server
+from tests.contract.cases import add_dead_waiter
 from tests.support.internals import _keys, expand_includes
 from tests.support.polling import HANG_TIMEOUT_S, block_until
-from tests.support.proxy import ChaosProxy
 from tests.support.servers.clock import start_with_movable_clock
-from tests.support.servers.redis import wait_for_waiters
 from tests.support.timing import TtlCountdown
 
 pytestmark = pytest.mark.deep
@@ -161,15 +159,11 @@ async def test_waiter_from_before_the_clock_was_set_back_gets_a_short_lease(
     movable: MovableServer,
 ) -> None:
     """The waiter may have crashed, so its queue entry must not last an hour longer."""
-    async with movable.connect() as locks, ChaosProxy(movable.server.port, is_resp=False) as proxy:
-        url = movable.server.url.replace(str(movable.server.port), str(proxy.port))
-        async with LockClient.from_url(url, request_timeout=HANG_TIMEOUT_S) as other:
-            lease = await locks.lock("a", ttl=600).acquire()
-            waiter = asyncio.create_task(other.lock("a").acquire())
-            await wait_for_waiters(locks, "a", 1)
-            proxy.black_hole()
+    async with movable.connect() as locks:
+        async with locks.lock("a", ttl=600):
+            # A live waiter's next poll would extend the short lease to its full TTL.
+            await add_dead_waiter(locks, waiter_ttl_s=6)
             movable.set_offset(-HOUR_S)
-            await lease.release()
-            assert ((await locks.lock("a").inspect()).ttl_left or 0) <= 6
-            proxy.heal()
-            await (await waiter).release()
+            countdown = TtlCountdown()
+        ttl_left_s = (await locks.lock("a").inspect()).ttl_left or 0
+        assert countdown.matches(ttl_left_s * 1000, 6000)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import functools
+import json
 import pickle
 import time
 import uuid
@@ -383,6 +385,16 @@ async def test_return_type_that_json_cannot_restore_is_rejected(locks: LockClien
         "n", result_ttl=60, dumps=Receipt.model_dump_json, loads=Receipt.model_validate_json
     )
     assert await once(make_function_returning(Receipt))() == Receipt(id=1)
+
+
+@pytest.mark.parametrize("function", ["dumps", "loads"])
+async def test_return_type_is_checked_after_a_library_replaces_a_json_function(
+    locks: LockClient, monkeypatch: pytest.MonkeyPatch, function: str
+) -> None:
+    """For example, importing pottery wraps `json.dumps`."""
+    monkeypatch.setattr(json, function, functools.partial(getattr(json, function)))
+    with pytest.raises(TypeError, match=r"return type of charge\(\)"):
+        locks.once("n", result_ttl=60)(make_function_returning(Receipt))
 
 
 async def test_json_and_unresolvable_return_types_are_accepted(locks: LockClient) -> None:
