@@ -75,6 +75,10 @@ async def _borrow_primary_connection(pool: Any) -> AsyncIterator[Connection]:
     address = await monitor.resolve_primary()
     connection = pool.get_available_connection()
     try:
+        # If the server has closed the connection, redis-py reconnects to whichever server the first
+        # Sentinel names. This must therefore happen before the addresses are compared below.
+        if connection.is_connected and (connection.host, connection.port) == address:
+            await pool.ensure_connection(connection)
         # If the primary has changed, close the pool's idle connections, as redis-py itself would.
         if pool.master_address != address:
             pool.master_address = address
@@ -83,7 +87,6 @@ async def _borrow_primary_connection(pool: Any) -> AsyncIterator[Connection]:
             await connection.disconnect(nowait=True)
         if not connection.is_connected:
             await connection.connect_to(address)
-        await pool.ensure_connection(connection)
         yield connection
         await monitor.verify_primary(connection)
     except RedisConnectionError:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
 import pytest
@@ -12,6 +12,8 @@ from redis.asyncio import Redis
 
 from aiodlock import LeaseLostError, LockClient, LostReason, ServerUnreachableError
 from aiodlock.fencing import RedisFence
+from aiodlock.testing import lock_server
+from tests.support.cli_runner import CliRunner
 from tests.support.internals import _keys
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
 from tests.support.processes import forking
@@ -232,3 +234,25 @@ async def test_planned_failover_moves_every_api_to_the_new_primary(
         async with locks.lock("a"):
             await fence.claim_once("c")
             assert await execute_command(new, "EXISTS", KEY, "aiodlock-fence:once:{c}") == 2
+
+
+async def test_sentinels_that_each_monitor_their_own_primary_are_refused(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with AsyncExitStack() as stack:
+        split = SentinelDeployment([], [])
+        for _ in range(3):
+            primary = await stack.enter_async_context(lock_server())
+            sentinel = await stack.enter_async_context(redis_servers.SentinelServer(primary.port))
+            split.servers.append(primary)
+            split.sentinels.append(sentinel)
+
+        async with LockClient.from_url(split.url, request_timeout=HANG_TIMEOUT_S) as locks:
+            with pytest.raises(ServerUnreachableError, match="name different primaries"):
+                await locks.lock("a").try_acquire()
+        for primary in split.servers:
+            assert await execute_command(primary, "DBSIZE") == 0
+
+        doctor = await CliRunner(capsys, monkeypatch, split.url)("doctor", "--json")
+        assert doctor.code != 0
+        assert "the Sentinels name different primaries" in doctor.out

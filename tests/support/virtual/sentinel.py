@@ -16,7 +16,9 @@ class VirtualSentinel:
     """Responds in RESP2 to `SENTINEL MASTERS` and `SENTINEL GET-MASTER-ADDR-BY-NAME`."""
 
     def __init__(self, loop: VirtualLoop, primary_port: int) -> None:
+        self.primary_host = HOST
         self.primary_port = primary_port
+        self.run_id = ""  # A real Sentinel reports none until it has reached the primary.
         self.promoted_port: int | None = None  # Set while this Sentinel leads a failover.
         self.epoch = 0
         self.flags = "master"
@@ -42,8 +44,9 @@ class VirtualSentinel:
             return b"*2\r\n" + pack_args(HOST, str(self.promoted_port or self.primary_port))
         state = {
             "name": SERVICE,
-            "ip": HOST,
+            "ip": self.primary_host,
             "port": str(self.primary_port),
+            "runid": self.run_id,
             "flags": self.flags + (",failover_in_progress" if self.promoted_port else ""),
             "config-epoch": str(self.epoch),
             "num-other-sentinels": "2",
