@@ -120,7 +120,7 @@ async def test_read_only_error_is_not_hidden_by_last_attempt(pg: PostgresHarness
     lock = (await pg.new_client_from_url(url, request_timeout=2)).lock("a")
     network.proxy.delay_replies(0.03)
     with pytest.raises(
-        ServerUnreachableError, match=r"read-only transaction \(connect to the primary"
+        ServerUnreachableError, match=r"read-only transaction \(connect to the current primary"
     ):
         await lock.acquire(wait_timeout=2)
 
