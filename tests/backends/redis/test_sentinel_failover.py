@@ -330,3 +330,12 @@ async def test_sentinels_are_polled_twice_a_second_until_close(
     await locks.aclose()
     await asyncio.sleep(2)
     assert deployment.sentinels[0].queries - before == 4
+
+
+async def test_new_client_connects_although_each_check_outlasts_its_connect_timeout(
+    deployment: SentinelDeployment,
+) -> None:
+    for sentinel in deployment.sentinels[1:]:
+        sentinel.freeze()
+    locks = await deployment.locks(socket_connect_timeout=0.25)
+    assert await acquire_and_release(locks, "n")
