@@ -13,6 +13,8 @@ Either thread may also replace the error of a lease's last extension, which only
 Everything else about a lease belongs to the client's event loop. In particular, the guard never
 marks a lease as lost and never calls an observer. It only moves the deadline.
 
+With Redis Sentinel, the guard's backend also reads the client's `MonitorHistory`.
+
 A signal handler or a finalizer can run in a thread while that thread holds the mutex. If it calls
 the blocking client (`aiodlock.sync`), the thread waits for the background loop while still holding
 the mutex. If the guard blocked that loop to wait for the mutex, the two threads would deadlock. The

@@ -23,7 +23,12 @@ from tests.conftest import MakeClient
 from tests.support.internals import _clock, _stall, background_loop
 from tests.support.polling import HANG_TIMEOUT_S, block_until, wait_until
 from tests.support.processes.base import run_script
-from tests.support.servers.redis import LocalCluster, start_sentinels
+from tests.support.servers.redis import (
+    LocalCluster,
+    SentinelDeployment,
+    SentinelServer,
+    start_sentinels,
+)
 
 pytestmark = pytest.mark.deep
 
@@ -77,6 +82,25 @@ async def test_thread_extends_leases_on_sentinel_and_cluster(
         for url in (sentinels.url, optional_cluster.url):
             async with LockClient.from_url(url, **options) as locks:  # type: ignore[arg-type]
                 await stall_until_extended([locks])
+
+
+async def test_thread_extends_leases_when_the_sentinels_are_tied(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with (
+        lock_server() as primary,
+        lock_server() as stray,
+        SentinelServer(stray.port) as first,
+        SentinelServer(primary.port) as second,
+        SentinelServer(primary.port) as third,
+    ):
+        url = SentinelDeployment([primary, stray], [first, second, third]).url
+        locks = LockClient.from_url(url, max_stall=HANG_TIMEOUT_S, request_timeout=HANG_TIMEOUT_S)
+        async with locks, locks.lock("before the tie", wait_timeout=HANG_TIMEOUT_S):
+            third.kill()
+            await wait_until(lambda: "Locks are at risk" in caplog.text)
+            await stall_until_extended([locks])
+    assert caplog.text.count("Locks are at risk") == 1
 
 
 async def test_leases_survive_three_ttls_and_expire_after_max_stall(
