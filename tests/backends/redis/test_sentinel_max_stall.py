@@ -20,6 +20,7 @@ from tests.core.test_max_stall import (
     run_guard_on_test_loop,  # noqa: F401 - an autouse fixture
     stall,
 )
+from tests.support.internals import MajorityMonitor, MonitorHistory
 from tests.support.proxy import ChaosProxy
 from tests.support.servers.redis import HOST, SERVICE
 from tests.support.virtual.loop import VirtualLoop
@@ -120,6 +121,44 @@ async def test_thread_keeps_a_server_that_was_promoted_during_the_stall(
         assert lease.is_held
 
 
+async def test_thread_does_not_return_to_a_replaced_server(deployment: SentinelDeployment) -> None:
+    promoted = await deployment.stack.enter_async_context(ChaosProxy(deployment.old.port))
+    async with make_guarded(deployment) as locks:
+        lease = await locks.lock("n").acquire()
+        stalling = asyncio.create_task(stall_for(locks, 3 * TTL_S))
+        deployment.announce(2)
+        deployment.sentinels[2].primary_port = promoted.port
+        await asyncio.sleep(TTL_S)
+        assert lease.is_held
+        deployment.sentinels[2].kill()  # No other Sentinel knows of the failover.
+        await stalling
+        assert not lease.is_held
+
+
+async def test_thread_follows_a_client_that_has_moved_since_the_last_stall(
+    deployment: SentinelDeployment,
+) -> None:
+    async with make_guarded(deployment) as locks:
+        async with locks.lock("before"):
+            await stall_for(locks, TTL_S)
+        deployment.old.restart()
+        name_primaries(deployment, deployment.old, deployment.new, deployment.new)
+        await asyncio.sleep(FAILOVER_TIMEOUT_S)
+        async with locks.lock("after") as lease:
+            deployment.sentinels[2].kill()
+            await stall_for(locks, 3 * TTL_S)
+            assert lease.is_held
+
+
+async def test_thread_does_not_connect_without_a_sentinel(deployment: SentinelDeployment) -> None:
+    async with make_guarded(deployment) as locks:
+        lease = await locks.lock("n").acquire()
+        for sentinel in deployment.sentinels:
+            sentinel.kill()
+        await stall_for(locks, TTL_S)
+        assert not lease.is_held
+
+
 async def test_thread_stops_using_an_outvoted_server(deployment: SentinelDeployment) -> None:
     deployment.sentinels += [
         VirtualSentinel(deployment.loop, deployment.old.port) for _ in range(2)
@@ -141,6 +180,19 @@ async def test_thread_needs_a_majority_with_failover_grace(deployment: SentinelD
         deployment.sentinels[2].kill()
         await stall_for(locks, TTL_S)
         assert not lease.is_held
+
+
+async def test_majority_for_another_server_does_not_confirm_the_clients_server(
+    deployment: SentinelDeployment,
+) -> None:
+    pool: Any = deployment.redis().connection_pool
+    history = MonitorHistory((HOST, deployment.old.port), deployment.loop.time())
+    monitor = MajorityMonitor(pool.sentinel_manager, SERVICE, 5, history)
+    deployment.stack.push_async_callback(monitor.aclose)
+    for third in (deployment.new, VirtualServer(deployment.loop)):
+        name_primaries(deployment, deployment.old, deployment.new, third)
+        await monitor.start_primary_check()
+    assert monitor.address == (HOST, deployment.new.port)
 
 
 async def test_reopened_client_is_refused_in_a_tie(deployment: SentinelDeployment) -> None:
