@@ -28,13 +28,14 @@ from aiodlock import (
     ServerUnreachableError,
     StaleFenceError,
 )
-from aiodlock.fastapi import Locked
+from aiodlock.fastapi import Locked, install
 from aiodlock.fencing import Grant, SqlFence
 from aiodlock.testing import lose_lease
 from tests.integrations.fastapi_apps import PassThroughMiddleware, asgi_client, create_app
 from tests.support.servers.sql import sqlalchemy_engine, to_sqlalchemy_url
 
 ORIGIN = "https://shop.example"
+ADMIN_ORIGIN = "https://admin.example"
 DETAILS = {
     LeaseLostError: "The lock was lost. The request may or may not have taken effect.",
     StaleFenceError: "A newer request has taken over the lock.",
@@ -192,6 +193,29 @@ async def test_409_has_the_cors_headers(
     assert "Access-Control-Allow-Origin" not in refused.headers
 
 
+@pytest.mark.parametrize("origin", [ORIGIN, ADMIN_ORIGIN])
+async def test_409_passes_through_each_cors_middleware(app: FastAPI, origin: str) -> None:
+    app.add_middleware(CORSMiddleware, allow_origins=[ORIGIN])
+    app.add_middleware(CORSMiddleware, allow_origins=[ADMIN_ORIGIN])
+    fail_with(app, LeaseLostError())
+    response = await post(app, origin=origin)
+    assert response.status_code == 409
+    assert response.headers.get("Access-Control-Allow-Origin") == origin
+
+
+async def test_other_middleware_does_not_run_again_for_the_409(app: FastAPI) -> None:
+    paths = []
+
+    @app.middleware("http")
+    async def record(request: Request, call_next: RequestResponseEndpoint) -> Response:
+        paths.append(request.url.path)
+        return await call_next(request)
+
+    fail_with(app, LeaseLostError())
+    assert (await post(app)).status_code == 409
+    assert paths == ["/"]
+
+
 @pytest.mark.parametrize(
     ("error_class", "status"),
     [(LockTimeoutError, 423), (ServerUnreachableError, 503), (LockError, 500)],
@@ -277,6 +301,17 @@ async def test_own_handler_takes_precedence(app: FastAPI, error_class: type[Lock
 
     app.add_exception_handler(error_class, respond)
     fail_with(app, error_class())
+    assert (await post(app)).status_code == 418
+
+
+async def test_install_keeps_an_own_handler_that_is_a_method(locks: LockClient) -> None:
+    class Responder:
+        async def respond(self, request: Request, error: Exception) -> Response:
+            return Response(status_code=418)
+
+    app = FastAPI(exception_handlers={LeaseLostError: Responder().respond})
+    install(app, locks)
+    fail_with(app, LeaseLostError())
     assert (await post(app)).status_code == 418
 
 
