@@ -216,6 +216,7 @@ async def test_failed_run_is_reported_and_retried(
     assert record.getMessage() == f"Job 'n' failed: {error}"
     assert record.exc_info
     assert record.exc_info[1] is error
+    assert ", in fail\n" in caplog.text  # The traceback shows where the job failed.
 
 
 async def test_retry_delay_grows_but_is_capped_by_the_interval(
@@ -583,6 +584,20 @@ async def test_standby_takes_over_immediately_from_a_cancelled_job(
         await first
     await service.wait_for_runs(2, 0.003)
     assert service.starts[1][0] >= cleaned[0]
+
+
+@pytest.mark.parametrize("every", [None, 30])
+async def test_cancelled_job_keeps_the_message_of_its_cancellation(
+    locks: LockClient, service: JobService, every: float | None
+) -> None:
+    """An AnyIO cancel scope recognizes its own cancellation by the message."""
+    service.body = lambda _: wait_for_cancellation()
+    job = service.start(locks, every=every)
+    await service.wait_for_runs(1)
+    job.cancel("shutting down")
+    with pytest.raises(asyncio.CancelledError) as cancelled:
+        await job
+    assert cancelled.value.args == ("shutting down",)
 
 
 async def test_job_cancelled_at_any_step_leaves_no_state(locks: LockClient, redis: Redis) -> None:
