@@ -40,7 +40,7 @@ async def work(url: str, path: str) -> None:
                     return
                 seconds = work_time(number, path)
                 print(number, lease.fencing_token, flush=True)
-                await asyncio.sleep(seconds)  # Do the work here.
+                await asyncio.sleep(seconds)  # Do the work here. It must be safe to repeat.
                 with database:
                     await fence.check(database, lease)
                     database.execute(

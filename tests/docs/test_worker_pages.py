@@ -9,6 +9,7 @@ import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import httpx2
 import pytest
@@ -16,8 +17,8 @@ from packaging.version import Version
 from redis.asyncio import Redis
 
 import conftest
-from aiodlock import LockClient
-from aiodlock.testing import LockServer, lock_server
+from aiodlock import LeaseLostError, LockClient
+from aiodlock.testing import LockServer, lock_server, lose_lease
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
 from tests.support.processes.base import ROOT, PythonProcess, check_output, extract_code_blocks
 
@@ -129,6 +130,18 @@ async def test_every_task_completes_once_despite_an_outage(
     assert sorted(re.findall(r"\bend (\d) ", worker.output)) == ["0", "1", "2", "3"]
 
 
+async def test_payment_that_finishes_after_a_loss_gets_its_receipt(
+    locks: LockClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    billing: dict[str, Any] = {"pay": lambda: lose_lease(locks, "invoice:42")}
+    exec(read_named_block(PAGE, "billing.py").replace(WORK_SNIPPET, "pay()"), billing)
+    with pytest.raises(LeaseLostError):
+        async with locks.lock("invoice:42", on_lost="raise") as lease:
+            await billing["charge_if_unpaid"](42, lease)
+    assert (tmp_path / "invoice-42.paid").exists()
+
+
 def write_celery_tasks(url: str, directory: Path, *changes: tuple[str, str]) -> None:
     sources = {"tasks.py": read_named_block("integrations/celery.md", "tasks.py")}
     write_sources(directory, sources, (conftest.DOCS_REDIS_URL, url), *changes)
@@ -162,6 +175,42 @@ async def test_every_celery_task_completes_once_despite_an_outage(
         await expect_in_any_order(worker, *results)
     for text in ("paid 0", "paid 1", *results):
         assert worker.output.count(text) == 1, text
+
+
+# The first payment lasts until its lease is lost.
+CELERY_PAYMENT = """
+        with open("payments", "a") as payments:
+            print(invoice_id, file=payments)
+        if not charge.request.retries:
+            print("payment has started")
+            lease.wait_lost()
+"""
+
+
+@pytest.mark.parametrize(
+    ("before_saving", "payments"),
+    [("", ["42"]), ("lease.check()", ["42", "42"])],
+    ids=["as printed", "with a check before saving"],
+)
+async def test_celery_task_that_loses_its_lease_while_paying_pays_once_only_as_printed(
+    server: LockServer,
+    failing_server: LockServer,
+    tmp_path: Path,
+    before_saving: str,
+    payments: list[str],
+) -> None:
+    check = "lease.check()  # Check before paying, never between paying and saving."
+    write_celery_tasks(
+        server.url, tmp_path, (check, f"{check}{CELERY_PAYMENT}        {before_saving}")
+    )
+    env = {"LOCK_URL": failing_server.url}
+    async with PythonProcess(*CELERY_COMMAND, cwd=tmp_path, env=env) as worker:
+        await call_celery_tasks(tmp_path, "charge.delay(42)")
+        await worker.expect_line("payment has started")
+        failing_server.restart()
+        await expect_in_any_order(worker, "LeaseLostError", "succeeded")
+    assert (tmp_path / "payments").read_text().split() == payments
+    assert (tmp_path / "invoice-42.paid").exists()
 
 
 async def test_celery_task_is_delivered_again_if_its_process_is_killed(
