@@ -1,4 +1,4 @@
-"""Run the examples from the page on locks with work that fails."""
+"""Run the examples from the page on cancellation with work that fails."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ async def test_error_of_a_child_task_is_unwrapped(locks: LockClient, error: Exce
     async def export_part(number: int) -> None:
         raise error
 
-    (source,) = extract_code_blocks("primitives/lock.md", "## Concurrent work inside the block")
+    (source,) = extract_code_blocks(
+        "primitives/cancellation.md", "## Concurrent work inside the block"
+    )
     example: dict[str, Any] = {"locks": locks, "export_part": export_part}
     exec(f"async def export():\n{textwrap.indent(source, '    ')}", example)
     with pytest.raises(type(error)):
@@ -30,7 +32,7 @@ async def test_error_of_a_child_task_is_unwrapped(locks: LockClient, error: Exce
 
 async def run_batch(example: dict[str, Any], *, has_check: bool = True) -> None:
     """Run the batch loop, and store its lease in `example`."""
-    (source,) = extract_code_blocks("primitives/lock.md", "## Catching errors in a loop")
+    (source,) = extract_code_blocks("primitives/cancellation.md", "## Catching errors in a loop")
     if not has_check:
         source = source.replace("lease.check()", "")
     exec(f"async def batch():\n    global lease\n{textwrap.indent(source, '    ')}", example)
