@@ -17,9 +17,12 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from aiodlock import LockClient, LockTimeoutError, sync
 from aiodlock.fastapi import Locked
 from aiodlock.testing import LockServer
+from tests.conftest import MakeClient
 from tests.integrations.fastapi_apps import create_app
 from tests.integrations.test_fastapi_transactions import Counter, post_concurrently, raises_deadlock
+from tests.support.internals import AcquireLimits, RedisBackend
 from tests.support.polling import wait_until
+from tests.support.proxy import ChaosProxy
 from tests.support.redis.keys import leftover_keys
 from tests.support.timing import assert_elapsed
 from tests.support.versions import needs_newer_fastapi
@@ -154,6 +157,40 @@ async def test_task_that_the_request_awaits_gets_a_deadlock_error_at_its_timeout
         await asyncio.create_task(assert_deadlock(locks, wait, after_s=5))
 
     assert await post_concurrently(create_app_that_runs(locks, place, work)) == [200]
+
+
+async def test_deadlock_is_reported_if_the_client_is_too_busy_for_a_last_attempt(
+    make_client: MakeClient, proxy: ChaosProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RedisBackend, "acquire_limits", AcquireLimits(1, 100))
+    locks = make_client(proxy.url)
+
+    async def wait() -> None:
+        with raises_deadlock():
+            await locks.lock("item").try_acquire(wait_timeout=5)
+
+    async def work() -> None:
+        proxy.delay_replies(0.05)
+        await asyncio.gather(*(wait() for _ in range(10)))
+        assert (await locks.lock("item").inspect()).waiters == 0
+
+    assert await post_concurrently(create_app_that_runs(locks, "background", work)) == [200]
+
+
+async def test_deadlock_is_reported_if_the_wait_ends_during_an_outage(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
+    locks = make_client(proxy.url)
+
+    async def work() -> None:
+        waiter = asyncio.create_task(locks.lock("item").acquire(wait_timeout=15))
+        await asyncio.sleep(1)
+        proxy.black_hole()
+        with raises_deadlock():
+            await waiter
+        proxy.heal()
+
+    assert await post_concurrently(create_app_that_runs(locks, "background", work)) == [200]
 
 
 @either_method
