@@ -133,6 +133,7 @@ async def test_every_task_completes_once_despite_an_outage(
 async def test_payment_that_finishes_after_a_loss_gets_its_receipt(
     locks: LockClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """By default, a loss would cancel the payment, and a retry relies on its idempotency key."""
     monkeypatch.chdir(tmp_path)
     billing: dict[str, Any] = {"pay": lambda: lose_lease(locks, "invoice:42")}
     exec(read_named_block(PAGE, "billing.py").replace(WORK_SNIPPET, "pay()"), billing)
