@@ -9,6 +9,7 @@ Every case runs on the virtual clock and against real servers, so it must tolera
 * Check durations with `assert_elapsed`, which applies upper bounds only on the virtual clock.
 * Keep the default TTL of 30 s for a lease that must stay held. `frequent_renewals` and
   `poll_interval` speed up the watchdog and waiters instead.
+* Create clients with `new_client`, and use `short_timeout` for a wait that must time out.
 * Use `without_polling` to prove that a notification woke a waiter.
 * Use `timed_case` only if the case cannot avoid a race with the clock.
 
@@ -82,9 +83,19 @@ def expected_value(lease: Lease) -> str:
     return _tokens.format_lock_value(lease.owner_token, lease.fencing_token)
 
 
+def timeout_options() -> dict[str, float]:
+    """Return client options that let a request wait for a slow connection on the real clock."""
+    return {} if is_virtual() else {"request_timeout": HANG_TIMEOUT_S}
+
+
+async def new_client(harness: BackendHarness, **options: Any) -> LockClient:
+    """Return a client that tolerates a slow connection."""
+    return await harness.new_client(**timeout_options(), **options)
+
+
 async def new_client_pair(harness: BackendHarness) -> tuple[LockClient, LockClient]:
     """Return two independent clients of the same backend."""
-    return await harness.new_client(), await harness.new_client()
+    return await new_client(harness), await new_client(harness)
 
 
 HarnessT = TypeVar("HarnessT", bound=BackendHarness)
@@ -178,7 +189,7 @@ async def lock_is_exclusive_under_contention(harness: BackendHarness) -> None:
                 tokens.append(lease.fencing_token)
                 holder_count -= 1
 
-    clients = [await harness.new_client() for _ in range(3)]
+    clients = [await new_client(harness) for _ in range(3)]
     await asyncio.gather(*(work(locks) for locks in clients for _ in range(3)))
     assert len(tokens) == 45
     assert tokens == sorted(set(tokens))
@@ -221,7 +232,7 @@ async def try_acquire_does_not_overtake_waiter(harness: BackendHarness) -> None:
 @contract_case
 async def lock_held_by_other_library_is_respected(harness: BackendHarness) -> None:
     """A value written by another library counts as a holder until that library deletes it."""
-    locks = await harness.new_client()
+    locks = await new_client(harness)
     await harness.set_value("a", "foreign")
     assert await locks.lock("a").try_acquire() is None
     info = await locks.lock("a").inspect()
@@ -257,7 +268,7 @@ async def expired_lease_cannot_affect_next_holder(harness: BackendHarness) -> No
 @contract_case
 async def release_is_idempotent(harness: BackendHarness) -> None:
     """Of five concurrent releases and a later one, exactly one returns True and none raises."""
-    locks = await harness.new_client()
+    locks = await new_client(harness)
     lease = await locks.lock("a").acquire(wait_timeout=5)
     released = await asyncio.gather(*(lease.release() for _ in range(5)))
     assert sorted(released) == [False] * 4 + [True]
@@ -408,6 +419,7 @@ async def acquire_times_out_and_reports_holder(harness: BackendHarness) -> None:
     """`LockTimeoutError` is raised after `wait_timeout`, and the waiter leaves the queue."""
     client, other_client = await new_client_pair(harness)
     async with client.lock("a", ttl=30).acquire(wait_timeout=5) as lease:
+        assert await other_client.lock("a").try_acquire() is None  # Connect before the timed wait.
         started_at = time.monotonic()
         with pytest.raises(LockTimeoutError) as error:
             await other_client.lock("a").acquire(wait_timeout=2)
@@ -474,7 +486,7 @@ async def expiry_frees_lock_and_notifies_holder(harness: BackendHarness) -> None
 @contract_case
 async def extend_never_shortens_lease(harness: BackendHarness) -> None:
     """A shorter TTL has no effect. A longer TTL takes effect on the client and on the server."""
-    locks = await harness.new_client()
+    locks = await new_client(harness)
     async with locks.lock("a", ttl=30).acquire(wait_timeout=5) as lease:
         assert await lease.extend(1) > 20
         assert await harness.get_ttl_s("a") > 20
@@ -488,7 +500,7 @@ async def extend_never_shortens_lease(harness: BackendHarness) -> None:
 async def renewal_continues_after_long_extension(harness: BackendHarness) -> None:
     """Renewals neither shorten the lease nor wait for its distant deadline."""
     observer = RecordingObserver()
-    locks = await harness.new_client(observer=observer)
+    locks = await new_client(harness, observer=observer)
     with frequent_renewals():
         lease = await locks.lock("a", ttl=1 if is_virtual() else 30).acquire(wait_timeout=5)
         await lease.extend(60)
@@ -505,7 +517,7 @@ async def renewal_continues_after_long_extension(harness: BackendHarness) -> Non
 @contract_case
 async def extend_never_recreates_deleted_lock(harness: BackendHarness) -> None:
     """Extending a deleted lock raises `LeaseLostError` (DELETED) and stores nothing."""
-    locks = await harness.new_client()
+    locks = await new_client(harness)
     lease = await locks.lock("a", ttl=30).acquire(wait_timeout=5)
     await harness.delete("a")
     with pytest.raises(LeaseLostError) as lost:
@@ -537,7 +549,7 @@ async def lease_expires_on_client_before_server(harness: BackendHarness) -> None
 @contract_case
 async def server_clock_jump_does_not_lengthen_lease(harness: BackendHarness) -> None:
     """The client ignores the extra TTL that results from setting the server's clock back."""
-    locks = await harness.new_client()
+    locks = await new_client(harness)
     with frequent_renewals(), pytest.raises(LeaseLostError):
         async with locks.lock("a").acquire(wait_timeout=5) as lease:
             await harness.set_clock_back("a")
@@ -566,7 +578,7 @@ async def every_key_has_a_ttl(harness: BackendHarness) -> None:
 @contract_case
 async def lease_is_bounded_by_max_hold(harness: BackendHarness) -> None:
     """An extension cannot move the local deadline or the key's expiry beyond `max_hold`."""
-    locks = await harness.new_client()
+    locks = await new_client(harness)
     started_at = time.monotonic()
     lease = await locks.lock("a", ttl=30, max_hold=60).acquire(wait_timeout=5)
     await lease.extend(300)
@@ -654,7 +666,7 @@ async def watchdog_extends_leases_and_detects_deletion(harness: BackendHarness) 
 @contract_case
 async def stolen_lock_is_reported_and_not_released(harness: BackendHarness) -> None:
     """An overwritten lock is lost as STOLEN, and the release keeps the new value."""
-    locks = await harness.new_client()
+    locks = await new_client(harness)
     started_at = time.monotonic()
     with frequent_renewals(), pytest.raises(LeaseLostError) as lost:
         async with locks.lock("a").acquire(wait_timeout=5) as lease:
@@ -669,7 +681,7 @@ async def stolen_lock_is_reported_and_not_released(harness: BackendHarness) -> N
 @contract_case
 async def unresponsive_server_does_not_delay_lease_loss(harness: BackendHarness) -> None:
     """If the server stops responding, the block is cancelled at the deadline with UNREACHABLE."""
-    locks, network = await harness.new_proxied_client()
+    locks, network = await harness.new_proxied_client(**timeout_options())
     started_at = time.monotonic()
     with pytest.raises(LeaseLostError) as lost:
         async with locks.lock("a", ttl=TTL_S).acquire(wait_timeout=5):
@@ -691,7 +703,7 @@ async def unresponsive_server_does_not_delay_lease_loss(harness: BackendHarness)
 @contract_case
 async def operations_survive_lost_reply(harness: BackendHarness) -> None:
     """Acquire, extend and release succeed if the server executes them but one reply is lost."""
-    locks, network = await harness.new_proxied_client()
+    locks, network = await harness.new_proxied_client(**timeout_options())
     lock = locks.lock("a")
     async with lock.acquire(wait_timeout=5):
         pass
@@ -808,7 +820,7 @@ async def list_locks_applies_pattern_prefix_and_limit(harness: BackendHarness) -
         assert (list(listing.locks), listing.is_complete) == (expected, True)
     listing = await other_client.list_locks("job:*", limit=9)
     assert (len(listing.locks), listing.is_complete, listing.unreachable) == (9, False, {})
-    assert (await (await harness.new_client(prefix="other:")).list_locks()).locks == {}
+    assert (await (await new_client(harness, prefix="other:")).list_locks()).locks == {}
     for lease in leases:
         await lease.release()
 
@@ -879,9 +891,9 @@ async def messages_have_no_control_characters_or_owner_tokens(harness: BackendHa
     name = "锁\x1b[2J\r\nFORGED\u202e"
     client, other_client = await new_client_pair(harness)
     with unittest.TestCase().assertLogs("aiodlock", "DEBUG") as logs:
-        lease = await client.lock(name).acquire(wait_timeout=5)
+        lease = await client.lock(name).acquire()
         with pytest.raises(LockTimeoutError) as timeout:
-            await other_client.lock(name).acquire(wait_timeout=0.05)
+            await other_client.lock(name).acquire(wait_timeout=short_timeout())
         assert await other_client.lock(name).break_lock()
         with pytest.raises(LeaseLostError) as lost:
             await lease.extend()
@@ -900,7 +912,7 @@ async def enum_name_is_stored_as_its_value(harness: BackendHarness) -> None:
     """The name is used nowhere else, so no cache can contain the key for the plain string."""
     value = f"report-{uuid.uuid4()}"
     name = make_member(value)
-    locks = await harness.new_client()
+    locks = await new_client(harness)
     async with locks.lock(name) as lease:
         assert list((await locks.list_locks()).locks) == [value]
         assert await harness.get_value(value) == expected_value(lease)
@@ -910,7 +922,7 @@ async def enum_name_is_stored_as_its_value(harness: BackendHarness) -> None:
 @contract_case
 async def loss_that_release_discovers_is_reported_once(harness: BackendHarness) -> None:
     observer = RecordingObserver()
-    locks = await harness.new_client(observer=observer)
+    locks = await new_client(harness, observer=observer)
     lease = await locks.lock("a").acquire()
     await harness.delete("a")
     with unittest.TestCase().assertLogs("aiodlock", "WARNING") as logs:
@@ -924,7 +936,8 @@ async def loss_that_release_discovers_is_reported_once(harness: BackendHarness) 
 @contract_case
 async def prefixes_isolate_locks(harness: BackendHarness) -> None:
     """The same name under two prefixes refers to two independent locks."""
-    one, other = await harness.new_client(prefix="one:"), await harness.new_client(prefix="other:")
+    one = await new_client(harness, prefix="one:")
+    other = await new_client(harness, prefix="other:")
     async with one.lock("a").acquire(wait_timeout=5) as first:
         waiting = asyncio.create_task(one.lock("a").acquire(wait_timeout=20))
         await wait_until(lambda: has_waiters(one, 1))
@@ -1084,7 +1097,7 @@ async def min_hold_delays_next_acquisition(harness: BackendHarness) -> None:
 
 @contract_case
 async def inspect_and_listing_report_a_cooldown(harness: BackendHarness) -> None:
-    client = await harness.new_client()
+    client = await new_client(harness)
     lock = client.lock("a", min_hold=3600)
     async with lock.acquire(wait_timeout=5) as lease:
         assert not (await lock.inspect()).in_cooldown
@@ -1237,7 +1250,7 @@ async def cron_tick_records_survive_a_crash_between_any_two_requests(
     harness: BackendHarness,
 ) -> None:
     """The records never go back to an older tick, and later writes replace whatever is left."""
-    locks, records = await harness.new_client(), TickRecords("a", HANG_TIMEOUT_S)
+    locks, records = await new_client(harness), TickRecords("a", HANG_TIMEOUT_S)
     backend, ticks = locks._get_or_create_runtime().backend, itertools.count(1)
     holder = _tokens.format_holder("writer", "0" * 32)
 
