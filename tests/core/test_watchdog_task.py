@@ -15,6 +15,7 @@ import pytest
 from redis.asyncio import Redis
 
 from aiodlock import Lease, LockClient, LostReason
+from tests.backends.redis.harness import lock_key
 from tests.support.holders import KEY, wait_for_renewal, watchdog_task_names, watchdog_timers
 from tests.support.internals import (
     Acquisition,
@@ -138,6 +139,24 @@ async def test_each_lease_of_a_hung_batch_is_reported_lost_at_its_own_deadline(
         assert 0 <= _clock.now() - get_controller(lease).deadline <= 0.001
         await lease.release()
     assert requests == [["a", "b"]]
+
+
+@pytest.mark.parametrize("ttls", [(12, 15), (15, 12)], ids=["shorter first", "longer first"])
+async def test_leases_that_are_due_together_are_each_extended_by_their_own_ttl(
+    locks: LockClient, redis: Redis, monkeypatch: pytest.MonkeyPatch, ttls: tuple[int, int]
+) -> None:
+    # After 3 s, the remaining times are similar enough for the leases to share a batch.
+    due_at = asyncio.get_running_loop().time() + 3
+    with monkeypatch.context() as patch:
+        patch.setattr(_clock, "compute_due_tick", lambda *_: round(due_at / _clock.TIMER_TICK_S))
+        leases = {ttl: await locks.lock(str(ttl), ttl=ttl).acquire() for ttl in ttls}
+        await asyncio.sleep(1)
+    await asyncio.sleep(3)
+    for ttl, lease in leases.items():
+        ttl_left = await redis.pttl(lock_key(lease.name)) / 1000
+        assert ttl_left == pytest.approx(ttl - 1, abs=0.05)
+        assert lease.remaining < ttl_left
+        await lease.release()
 
 
 async def test_unexpected_backend_error_is_reported_and_retried(

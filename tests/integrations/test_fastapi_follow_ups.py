@@ -34,11 +34,14 @@ either_method = pytest.mark.parametrize("method", ["acquire", "try_acquire"])
 
 
 def create_app_that_runs(
-    locks: LockClient, place: str, work: Callable[[], Coroutine[Any, Any, None]]
+    locks: LockClient,
+    place: str,
+    work: Callable[[], Coroutine[Any, Any, None]],
+    names: tuple[str, ...] = ("item",),
 ) -> FastAPI:
-    """Create an app whose route holds the lock "item" while it awaits `work` in `place`."""
+    """Create an app whose route holds the locks in `names` while it awaits `work` in `place`."""
     app = create_app(locks)
-    locked = Locked("item", wait_timeout=60)
+    locked = [Locked(name, wait_timeout=60) for name in names]
 
     async def run_in_stream() -> AsyncIterator[str]:
         await work()
@@ -57,13 +60,13 @@ def create_app_that_runs(
         case "yield":
             from fastapi.sse import EventSourceResponse
 
-            app.post("/", dependencies=[locked], response_class=EventSourceResponse)(run_in_stream)
+            app.post("/", dependencies=locked, response_class=EventSourceResponse)(run_in_stream)
         case "stream":
-            app.post("/", dependencies=[locked])(return_stream)
+            app.post("/", dependencies=locked)(return_stream)
         case "background":
-            app.post("/", dependencies=[locked])(run_in_background)
+            app.post("/", dependencies=locked)(run_in_background)
         case "def":
-            app.post("/", dependencies=[locked])(run_from_thread)
+            app.post("/", dependencies=locked)(run_from_thread)
     return app
 
 
@@ -271,3 +274,42 @@ async def test_single_attempt_is_not_a_deadlock(locks: LockClient, place: str) -
             await locks.lock("item").acquire(wait_timeout=0)
 
     assert await post_concurrently(create_app_that_runs(locks, place, work)) == [200]
+
+
+@every_async_place
+async def test_wait_for_another_busy_lock_is_not_a_deadlock(
+    locks: LockClient, make_client: MakeClient, place: str
+) -> None:
+    async def work() -> None:
+        started_at = time.monotonic()
+        with pytest.raises(LockTimeoutError):
+            await locks.lock("other").acquire(wait_timeout=5)
+        assert_elapsed(started_at, 5)
+
+    async with make_client().lock("other"):
+        assert await post_concurrently(create_app_that_runs(locks, place, work)) == [200]
+
+
+@every_async_place
+async def test_cancelled_follow_up_is_not_a_deadlock(locks: LockClient, place: str) -> None:
+    async def work() -> None:
+        follow_up = asyncio.create_task(locks.lock("item").acquire(wait_timeout=5))
+        await asyncio.sleep(1)
+        assert (await locks.lock("item").inspect()).waiters == 1
+        follow_up.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await follow_up
+        assert (await locks.lock("item").inspect()).waiters == 0
+
+    assert await post_concurrently(create_app_that_runs(locks, place, work)) == [200]
+
+
+@pytest.mark.parametrize("names", [("item", "other"), ("other", "item")], ids=["first", "second"])
+@every_async_place
+async def test_deadlock_is_reported_for_each_lock_of_a_request(
+    locks: LockClient, place: str, names: tuple[str, str]
+) -> None:
+    async def work() -> None:
+        await asyncio.create_task(assert_deadlock(locks, locks.lock("item").acquire(), after_s=0))
+
+    assert await post_concurrently(create_app_that_runs(locks, place, work, names)) == [200]
