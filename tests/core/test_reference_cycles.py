@@ -9,8 +9,10 @@ import asyncio
 import contextlib
 import gc
 import logging
+import time
 import weakref
 from collections.abc import AsyncIterator, Iterator
+from contextvars import ContextVar
 from typing import Any
 
 import pytest
@@ -96,6 +98,29 @@ async def test_job_frees_its_variables_after_a_loss(
     async with running_job(locks, work, **schedule):
         await lose_lease(locks, "n")
         assert await work.leftovers.get() == 0
+
+
+async def test_job_frees_its_context_variables_after_two_losses(locks: LockClient) -> None:
+    """The function notices a loss itself, so the cancellation's timer copies its context."""
+    current_cursor = ContextVar[Cursor]("cursor")
+    cursors = weakref.WeakSet[Cursor]()
+    leftovers = []
+
+    async def work() -> None:
+        leftovers.append(len(cursors))
+        if len(leftovers) == 2:
+            return
+        current_cursor.set(Cursor())
+        cursors.add(current_cursor.get())
+        async with locks.lock("inner") as inner:
+            time.sleep(31)  # noqa: ASYNC251 - the fault
+            try:
+                inner.check()
+            finally:
+                await asyncio.sleep(1)
+
+    await locks.run_job("n", work)
+    assert leftovers == [0, 0]
 
 
 async def test_job_frees_its_variables_after_max_hold(locks: LockClient, work: Work) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -101,6 +102,10 @@ async def in_once(locks: LockClient, body: Body) -> None:
 
 async def in_job(locks: LockClient, body: Any) -> None:
     await locks.run_job("g:n", body)
+
+
+async def in_periodic_job(locks: LockClient, body: Any) -> None:
+    await locks.run_job("g:n", body, every=60, max_hold=60)
 
 
 async def in_cron_job(locks: LockClient, body: Any) -> None:
@@ -209,6 +214,176 @@ async def test_loss_before_a_shutdown_is_logged_once(
     assert caplog.text.count("Lost the lease on 'g:n'") == 1
 
 
+every_worker = pytest.mark.parametrize("hold", [*WORKERS, in_periodic_job])
+either_loss_first = pytest.mark.parametrize(
+    ("first", "second"), [("g:n", "inner"), ("inner", "g:n")], ids=["outer first", "inner first"]
+)
+
+
+@contextlib.asynccontextmanager
+async def running_once(locks: LockClient, hold: Any, body: Body) -> AsyncIterator[asyncio.Event]:
+    """Start a worker whose first run calls `body`. Yield an event that its next run sets."""
+    has_started = asyncio.Event()
+    has_restarted = asyncio.Event()
+
+    async def work() -> None:
+        if has_started.is_set():
+            has_restarted.set()
+            await asyncio.Event().wait()
+        has_started.set()
+        await body()
+
+    task = asyncio.create_task(hold(locks, work))
+    try:
+        await has_started.wait()
+        await asyncio.sleep(0.1)  # Let `body` take its own locks.
+        yield has_restarted
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+class TimedCleanup:
+    """Needs almost the whole grace period for its cleanup, and records how much time it got."""
+
+    NEEDED_S = GRACE_S - 0.1
+
+    def __init__(self) -> None:
+        self.durations: list[float] = []
+
+    async def run(self) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            started_at = time.monotonic()
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(self.NEEDED_S)
+            self.durations.append(time.monotonic() - started_at)
+
+
+@either_loss_first
+@every_worker
+async def test_worker_finishes_its_cleanup_if_an_inner_lease_is_lost_too(
+    locks: LockClient, caplog: pytest.LogCaptureFixture, hold: Any, first: str, second: str
+) -> None:
+    body = TimedCleanup()
+    async with running_once(locks, hold, locks.locked("inner")(body.run)) as has_restarted:
+        await lose_lease(locks, first)
+        await asyncio.sleep(1)
+        await lose_lease(locks, second)
+        await has_restarted.wait()
+        assert body.durations == [approx_s(body.NEEDED_S)]
+    assert caplog.text.count("Lost the lease") == len(caplog.records) == 2
+    await assert_no_cancellation_remains()
+
+
+@pytest.mark.parametrize("inner_ttl", [29, 31], ids=["inner first", "outer first"])
+@every_worker
+async def test_worker_finishes_its_cleanup_if_an_outage_ends_both_leases(
+    make_client: MakeClient,
+    proxy: ChaosProxy,
+    caplog: pytest.LogCaptureFixture,
+    hold: Any,
+    inner_ttl: float,
+) -> None:
+    locks = make_client(proxy.url)
+    body = TimedCleanup()
+    work = locks.locked("inner", ttl=inner_ttl)(body.run)
+    async with running_once(locks, hold, work) as has_restarted:
+        proxy.black_hole()
+        await asyncio.sleep(40)
+        proxy.heal()
+        assert body.durations == [approx_s(body.NEEDED_S)]
+        assert "Lost the lease on 'g:n'" in caplog.text
+        assert "Lost the lease on 'inner'" in caplog.text
+        await has_restarted.wait()
+
+
+@either_loss_first
+@every_worker
+async def test_worker_is_cancelled_again_five_seconds_after_the_first_of_two_losses(
+    locks: LockClient, caplog: pytest.LogCaptureFixture, hold: Any, first: str, second: str
+) -> None:
+    body = StubbornBody()
+    async with running_once(locks, hold, locks.locked("inner")(body.run)) as has_restarted:
+        await lose_lease(locks, first)
+        await asyncio.sleep(0.1)
+        await lose_lease(locks, second)
+        await has_restarted.wait()
+        assert body.delays == expect_delays(GRACE_S)
+    assert list_warnings(caplog) == [first]
+    await assert_no_cancellation_remains()
+
+
+@every_worker
+async def test_worker_that_has_handled_an_inner_loss_is_cancelled_at_once_by_its_own(
+    locks: LockClient, hold: Any
+) -> None:
+    body = TimedCleanup()
+
+    async def work() -> None:
+        with contextlib.suppress(LeaseLostError):
+            async with locks.lock("inner"):
+                await asyncio.Event().wait()
+        await body.run()
+
+    async with running_once(locks, hold, work):
+        await lose_lease(locks, "inner")
+        await asyncio.sleep(1)
+        await lose_lease(locks, "g:n")
+        await asyncio.sleep(GRACE_S)
+        assert body.durations == [approx_s(body.NEEDED_S)]
+
+
+def start_tasks_eagerly() -> None:
+    if sys.version_info < (3, 12):
+        pytest.skip("eager tasks came with Python 3.12")
+    else:
+        asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+
+
+@pytest.mark.parametrize("tasks", ["lazy", "eager"])
+@either_loss_first
+@every_worker
+async def test_loop_in_a_worker_cannot_catch_the_loss_of_both_leases(
+    locks: LockClient, hold: Any, first: str, second: str, tasks: str
+) -> None:
+    """An eager task creates the multi-lock's scope before the worker can create its own."""
+    if tasks == "eager":
+        start_tasks_eagerly()
+    body = TimedCleanup()
+    errors = []
+
+    async def work() -> None:
+        while True:
+            try:
+                async with locks.multi_lock("inner", "other"):
+                    await body.run()
+            except Exception as error:
+                errors.append(error)
+
+    async with running_once(locks, hold, work) as has_restarted:
+        await lose_lease(locks, first)
+        await lose_lease(locks, second)
+        await has_restarted.wait()
+        assert errors == []
+        assert body.durations == [approx_s(body.NEEDED_S)]
+
+
+async def test_scope_of_a_whole_task_is_outermost_even_if_it_is_created_last(
+    locks: LockClient,
+) -> None:
+    """Create the scopes in the same order as with an eager task, which Python 3.11 lacks."""
+    task = asyncio.create_task(in_multi_lock(locks, TimedCleanup().run))
+    await asyncio.sleep(0.1)
+    scope = _scope.LeaseScope(task)
+    scope.cancel("job")
+    await lose_lease(locks, "g:n")
+    await asyncio.gather(task, return_exceptions=True)
+    await scope.uncancel(None)
+    assert task.cancelled()
+
+
 class SlowCleanup:
     """A worker whose cleanup cannot be interrupted, like a thread or a subprocess."""
 
@@ -270,10 +445,6 @@ class Consumer:
         finally:
             await asyncio.sleep(4)
             self.events.append("cleaned up")
-
-
-async def in_periodic_job(locks: LockClient, body: Any) -> None:
-    await locks.run_job("g:n", body, every=60, max_hold=60)
 
 
 async def in_job_in_partitioner(locks: LockClient, body: Any) -> None:
