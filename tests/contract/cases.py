@@ -418,7 +418,7 @@ async def acquire_cancelled_at_any_step_leaves_no_state(harness: BackendHarness)
 async def acquire_times_out_and_reports_holder(harness: BackendHarness) -> None:
     """`LockTimeoutError` is raised after `wait_timeout`, and the waiter leaves the queue."""
     client, other_client = await new_client_pair(harness)
-    async with client.lock("a", ttl=30).acquire(wait_timeout=5) as lease:
+    async with client.lock("a", ttl=30).acquire() as lease:
         assert await other_client.lock("a").try_acquire() is None  # Connect before the timed wait.
         started_at = time.monotonic()
         with pytest.raises(LockTimeoutError) as error:

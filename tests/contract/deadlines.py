@@ -141,6 +141,7 @@ async def granted_with_queued_reader(run: Participants) -> Lease:
 
 async def adopted(run: Participants) -> Lease:
     """The ticket expires sooner than a lease with the long TTL."""
+    await run.holder_lock().inspect()  # Connect to the lock's cluster node before the ticket ages.
     previous = await run.conflicting_lock(run.rival).acquire()
     ticket = await previous.hand_over(within=_clock.MAX_WAITER_TTL_S)
     run.slow_down_replies()
