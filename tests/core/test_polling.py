@@ -16,7 +16,7 @@ from aiodlock import Backoff, Lock
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.holders import warm_up
-from tests.support.internals import RedisBackend, Subscriber, TransientError
+from tests.support.internals import PollSchedule, RedisBackend, Refused, Subscriber, TransientError
 from tests.support.timing import approx_s
 
 WORK_S = 0.01
@@ -181,6 +181,14 @@ async def test_waiter_far_back_in_the_queue_skips_the_shortest_delays(
         await asyncio.sleep(0.2)
     *_, times = polls.values()
     assert get_gaps(times)[:2] == [approx_s(0.04), approx_s(0.08)]
+
+
+@pytest.mark.parametrize(("random_value", "delay_s"), [(0, 0.2), (0.5, 0.15), (0.9, 0.11)])
+def test_jitter_shortens_the_delay(random_value: float, delay_s: float) -> None:
+    """Otherwise, waiters that arrive together would keep polling together."""
+    schedule = PollSchedule(Backoff(initial=0.2, jitter=0.5))
+    refused = Refused("holder", ttl_left=30, queue_position=0, waiters=1)
+    assert schedule.next_delay(refused, now=0, random_value=random_value) == pytest.approx(delay_s)
 
 
 async def test_waiters_notice_the_end_of_each_cooldown(make_client: MakeClient) -> None:
