@@ -530,6 +530,25 @@ async def extend_never_recreates_deleted_lock(harness: BackendHarness) -> None:
 
 
 @contract_case
+async def stale_extension_cannot_affect_next_holder(harness: BackendHarness) -> None:
+    """A former holder's extension fails, and does not change the next holder's value or TTL."""
+    # The next holder needs a shorter TTL, and the ZooKeeper server allows at most 30 s.
+    client = await new_client(harness, ttl=30)
+    other_client = await new_client(harness, ttl=15)
+    # Without the watchdog, only the server can tell the former holder about the loss.
+    stale = await client.lock("a", auto_extend=False).acquire()
+    await harness.delete("a")
+    async with other_client.lock("a") as next_lease:
+        with pytest.raises(LeaseLostError) as lost:
+            await stale.extend()
+        assert lost.value.reason in (LostReason.STOLEN, LostReason.DELETED)
+        assert await harness.get_value("a") == expected_value(next_lease)
+        assert 0 < await harness.get_ttl_s("a") < 25
+    assert await stale.release() is False
+    assert await harness.leftovers() == []
+
+
+@contract_case
 async def lease_expires_on_client_before_server(harness: BackendHarness) -> None:
     """The key outlives the local deadline after an acquisition, an extension and a hand-off."""
     client, other_client = await new_client_pair(harness)
@@ -718,6 +737,22 @@ async def operations_survive_lost_reply(harness: BackendHarness) -> None:
     lost = network.drop_replies("release")
     await lease.release()
     assert lost() > 0
+    assert await harness.leftovers(ignore_tombstones=True) == []
+
+
+@contract_case
+async def late_acquire_request_cannot_take_released_lock(harness: BackendHarness) -> None:
+    """The first request reaches the server only after its retry was granted and released."""
+    locks, network = await harness.new_proxied_client(**timeout_options())
+    lock = locks.lock("a")
+    async with lock:
+        pass  # Otherwise, Redis would reject the late request for lack of the script.
+    deliver_request = network.hold_acquire_request()
+    async with lock:
+        pass
+    await finish_cleanup(locks)
+    await deliver_request()
+    assert await harness.get_value("a") is None
     assert await harness.leftovers(ignore_tombstones=True) == []
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final, Protocol
@@ -69,6 +69,9 @@ class ProxyFaults:
         fault = self.proxy.drop_replies(matching=self.request_patterns[call], close=True)
         return lambda: fault.hits
 
+    def hold_acquire_request(self) -> Callable[[], Awaitable[None]]:
+        return self.proxy.hold_request(self.request_patterns["acquire"]).deliver
+
     def delay_replies(self, seconds: float) -> None:
         self.proxy.delay_replies(seconds)
 
@@ -87,6 +90,13 @@ class NetworkFaults(Protocol):
 
         Returns:
             A function that returns the number of replies dropped so far.
+        """
+
+    def hold_acquire_request(self) -> Callable[[], Awaitable[None]]:
+        """Keep the next acquire request in the network, and reset its connection.
+
+        Returns:
+            A function that delivers the request, and waits until the server has handled it.
         """
 
     def delay_replies(self, seconds: float) -> None:

@@ -10,7 +10,9 @@ import struct
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
-from typing import Literal, Self
+from typing import Literal, Self, TypeVar
+
+from tests.support.polling import wait_until
 
 ConnectionType = Literal["commands", "inbox"]
 SUBSCRIBE_COMMANDS = ("SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE")
@@ -46,6 +48,23 @@ class FaultRule:
         return True
 
 
+@dataclass(eq=False)
+class HeldRequest(FaultRule):
+    """A request that stays in the network until `deliver`. Returned by `hold_request`."""
+
+    may_arrive: asyncio.Event = field(default_factory=asyncio.Event)
+    has_arrived: asyncio.Event = field(default_factory=asyncio.Event)
+
+    async def deliver(self) -> None:
+        """Forward the request, and wait until the server has answered or closed the connection."""
+        assert self.hits, "the proxy holds no request"
+        self.may_arrive.set()
+        await self.has_arrived.wait()
+
+
+_RuleT = TypeVar("_RuleT", bound=FaultRule)
+
+
 class ChaosProxy:
     """An async context manager that proxies `server_port`. Clients connect to `url`.
 
@@ -60,7 +79,7 @@ class ChaosProxy:
         connections: The number of connections accepted so far.
         connect_delay_s: How long each new connection waits before it is forwarded.
         requests: The number of requests received so far, by upper-case command name.
-        rewrite_request: Returns the request to forward in place of the client's. Needs `is_resp`.
+        rewrite_request: Returns the request to forward in place of the client's.
     """
 
     def __init__(
@@ -79,6 +98,7 @@ class ChaosProxy:
         self.reply_drops: list[FaultRule] = []
         self.reply_delays: list[FaultRule] = []
         self.request_delays: list[FaultRule] = []
+        self.request_holds: list[HeldRequest] = []
         self.message_drops: list[FaultRule] = []
         self.message_delays: list[FaultRule] = []
         self._connections: set[_RespConnection] = set()
@@ -125,6 +145,10 @@ class ChaosProxy:
         """
         return _add_fault(self.request_delays, FaultRule(matching, n, seconds))
 
+    def hold_request(self, matching: bytes) -> HeldRequest:
+        """Keep the next matching request for later delivery, and reset its client's connection."""
+        return _add_fault(self.request_holds, HeldRequest(matching, remaining=1))
+
     def drop_messages(self, n: int | None = None, matching: bytes = b"message") -> FaultRule:
         """Drop the next `n` matching messages to subscribers, or all of them if `n` is None."""
         return _add_fault(self.message_drops, FaultRule(matching, n))
@@ -163,6 +187,7 @@ class ChaosProxy:
         rules = (self.reply_drops, self.reply_delays, self.request_delays)
         for faults in (*rules, self.message_drops, self.message_delays):
             faults.clear()
+        self.request_holds.clear()
         if not deliver:
             for connection in self._connections:
                 connection.drops_buffered = True
@@ -201,6 +226,7 @@ class _RespConnection:
     def __init__(self, proxy: ChaosProxy, client: asyncio.StreamWriter) -> None:
         self._proxy = proxy
         self._client = client
+        self._to_client = _DelayedWriter(self, client)
         self._task = asyncio.current_task()
         # One entry per outstanding reply: the rule that drops it, if any, and its delay in seconds.
         self._reply_faults: deque[tuple[FaultRule | None, float]] = deque()
@@ -221,11 +247,10 @@ class _RespConnection:
         try:
             async with asyncio.TaskGroup() as group:
                 to_server = _DelayedWriter(self, server)
-                to_client = _DelayedWriter(self, self._client)
                 group.create_task(self._forward_requests(from_client, to_server))
-                group.create_task(self._forward_replies(from_server, to_client))
+                group.create_task(self._forward_replies(from_server, self._to_client))
                 group.create_task(to_server.run())
-                group.create_task(to_client.run())
+                group.create_task(self._to_client.run())
         finally:
             self.is_open = False
             self._client.close()
@@ -251,10 +276,24 @@ class _RespConnection:
             self.is_subscriber = self.is_subscriber or command in SUBSCRIBE_COMMANDS
             drop = _match_fault(self._proxy.reply_drops, request)
             self._reply_faults.append((drop, _match_delay(self._proxy.reply_delays, request)))
-            delay = _match_delay(self._proxy.request_delays, request)
-            output.put(self._proxy.rewrite_request(request), delay)
+            await self._forward_request(request, output)
         self.is_open = False
         output.put(None)
+
+    async def _forward_request(self, request: bytes, output: _DelayedWriter) -> None:
+        held = _match_fault(self._proxy.request_holds, request)
+        if held is None:
+            delay = _match_delay(self._proxy.request_delays, request)
+            output.put(self._proxy.rewrite_request(request), delay)
+            return
+        self.reset()
+        await held.may_arrive.wait()
+        replies = self._to_client
+        earlier_count = replies.frame_count
+        output.put(request)
+        # Keep the connection open, because etcd abandons a request if its client disconnects.
+        await wait_until(lambda: replies.frame_count > earlier_count or replies.has_ended)
+        held.has_arrived.set()
 
     async def _forward_replies(self, reader: asyncio.StreamReader, output: _DelayedWriter) -> None:
         async for frame in _read_frames(reader):
@@ -278,7 +317,7 @@ class _RawConnection(_RespConnection):
             drop = _match_fault(self._proxy.reply_drops, request)
             if (delay := _match_delay(self._proxy.reply_delays, request)) or drop:
                 self._reply_faults.append((drop, delay))
-            output.put(request, _match_delay(self._proxy.request_delays, request))
+            await self._forward_request(request, output)
         self.is_open = False
         output.put(None)
 
@@ -300,8 +339,14 @@ class _DelayedWriter:
         self._writer = writer
         self._queue: asyncio.Queue[tuple[bytes | None, float]] = asyncio.Queue()
         self._now = asyncio.get_running_loop().time
+        self.frame_count = 0
+        self.has_ended = False
 
     def put(self, frame: bytes | None, delay_s: float = 0.0) -> None:
+        if frame is None:
+            self.has_ended = True
+        else:
+            self.frame_count += 1
         self._queue.put_nowait((frame, self._now() + delay_s))
 
     async def run(self) -> None:
@@ -317,12 +362,12 @@ class _DelayedWriter:
         self._writer.close()
 
 
-def _add_fault(faults: list[FaultRule], fault: FaultRule) -> FaultRule:
+def _add_fault(faults: list[_RuleT], fault: _RuleT) -> _RuleT:
     faults.append(fault)
     return fault
 
 
-def _match_fault(faults: list[FaultRule], frame: bytes) -> FaultRule | None:
+def _match_fault(faults: list[_RuleT], frame: bytes) -> _RuleT | None:
     return next((fault for fault in faults if fault.consume(frame)), None)
 
 

@@ -55,14 +55,6 @@ class DelayedWrite:
             await self._gateway.request("kv/txn", self._body)
 
 
-async def test_delayed_acquire_after_release_does_not_take_the_lock(harness: EtcdHarness) -> None:
-    locks = await harness.new_client()
-    delayed = DelayedWrite(locks)
-    assert await (await locks.lock("a").acquire(wait_timeout=30)).release()
-    await delayed.arrive()
-    assert await harness.leftovers() == []
-
-
 async def test_delayed_extension_does_not_shorten_a_longer_one(
     harness: EtcdHarness,
 ) -> None:

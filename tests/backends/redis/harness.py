@@ -35,6 +35,7 @@ CONVERGENCE_TIMEOUT_S = 3.0
 IN_MEMORY_EXCLUSIONS: Final = dict.fromkeys(
     [
         "client_reconnects_after_connection_loss",
+        "late_acquire_request_cannot_take_released_lock",
         "operations_survive_lost_reply",
         "unresponsive_server_does_not_delay_lease_loss",
     ],
@@ -181,6 +182,19 @@ class RedisProxyFaults:
         script = self.script_names.get(call, call)
         faults = [traffic.drop_script_replies(proxy, script) for proxy in self.proxies]
         return lambda: sum(fault.hits for fault in faults)
+
+    def hold_acquire_request(self) -> Callable[[], Awaitable[None]]:
+        sha = traffic.original_script_sha(self.script_names.get("acquire", "acquire"))
+        holds = [proxy.hold_request(sha) for proxy in self.proxies]
+
+        async def deliver() -> None:
+            # On a cluster, only one node gets the request.
+            requests = [hold for hold in holds if hold.hits]
+            assert requests, "no proxy holds a request"
+            for request in requests:
+                await request.deliver()
+
+        return deliver
 
     def delay_replies(self, seconds: float) -> None:
         for proxy in self.proxies:

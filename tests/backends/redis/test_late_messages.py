@@ -143,7 +143,7 @@ async def test_message_does_not_release_a_lock_after_failed_break_lock(
 
 
 @pytest.mark.parametrize(
-    "end", ["cancelled, free", "cancelled, held", "timed out, free", "timed out, held", "lease"]
+    "end", ["cancelled, free", "cancelled, held", "timed out, free", "timed out, held"]
 )
 async def test_delayed_acquire_after_release_does_not_take_the_lock(
     harness: ScriptHarness, end: str
@@ -152,7 +152,6 @@ async def test_delayed_acquire_after_release_does_not_take_the_lock(
 
     - cancelled: the request is delayed, its connection dies, and the waiter is cancelled.
     - timed out: the connection is only stalled, so the release uses another one.
-    - lease: a retry was granted and released before the original request arrives.
     """
     driver, proxy, lock = harness.driver, harness.proxy, harness.locks.lock("name")
     if is_held := end.endswith("held"):
@@ -165,11 +164,8 @@ async def test_delayed_acquire_after_release_does_not_take_the_lock(
         acquiring = asyncio.create_task(lock.acquire())
         await wait_until(lambda: late.hits)
         proxy.kill_connections("commands")
-        if end == "lease":
-            await (await acquiring).release()
-        else:
-            acquiring.cancel()
-            await asyncio.wait([acquiring])
+        acquiring.cancel()
+        await asyncio.wait([acquiring])
     await asyncio.sleep(1)  # The delayed request arrives.
     state = await driver.state()
     assert (state.holder, state.queue) == (TOKEN_A if is_held else None, []), (

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import functools
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -14,6 +16,8 @@ from redis.asyncio import Redis
 from aiodlock import Lease, LockClient, LockTimeoutError, ServerUnreachableError
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
+from tests.contract.cases import finish_cleanup
+from tests.contract.deadlines import LOCK_TYPES, make_lock
 from tests.support.holders import warm_up
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy, FaultRule
@@ -456,6 +460,50 @@ async def test_delayed_copy_of_refused_try_acquire_does_not_take_the_lock(
             await wait_until(lambda: late.redis.zcard(f"{late.key}:alive"))  # A tombstone.
         await copy.wait_until_delivered()
         assert await late.leftovers() == []
+
+
+# The original request is not granted, but its hedged copy is. A busy loop reads both replies.
+
+
+async def read_hedged_reply_first(
+    proxy: ChaosProxy, call: Awaitable[object], free_lock: Callable[[], Awaitable[object]]
+) -> object:
+    """Return the result of `call`, and await `free_lock` between its request and the copy."""
+    proxy.delay_replies(0.5, b"EVALSHA", n=1)
+    copy = proxy.delay_replies(0.1, b"EVALSHA", n=1)
+    calling = asyncio.ensure_future(call)
+    await asyncio.sleep(0.01)
+    await free_lock()
+    await copy.exhausted.wait()
+    await asyncio.sleep(0.01)
+    time.sleep(0.2)  # noqa: ASYNC251 - both replies become due while the loop is blocked
+    return await calling
+
+
+@pytest.mark.parametrize("lock_type", LOCK_TYPES)
+async def test_grant_that_is_read_just_before_a_refusal_is_released(
+    server: LockServer, lock_type: str
+) -> None:
+    async with open_proxied_client(server) as hedged, hedged.others() as other_locks:
+        holder_type = "write_lock" if lock_type == "read_lock" else lock_type
+        holder = await make_lock(other_locks, holder_type, "a").acquire()
+        trying = make_lock(hedged.locks, lock_type, "a").try_acquire()
+        assert await read_hedged_reply_first(hedged.proxy, trying, holder.release) is None
+        await finish_cleanup(hedged.locks)
+        assert await hedged.leftovers() == []
+
+
+async def test_grant_that_is_read_just_before_a_cached_result_is_released(
+    server: LockServer,
+) -> None:
+    async with open_proxied_client(server) as hedged:
+        compute = hedged.locks.once("a", result_ttl=0.1, wait_timeout=0)(asyncio.sleep)
+        await compute(0, "cached")
+        wait_for_expiry = functools.partial(asyncio.sleep, 0.1)
+        result = await read_hedged_reply_first(hedged.proxy, compute(0, "new"), wait_for_expiry)
+        assert result == "cached"
+        await finish_cleanup(hedged.locks)
+        assert await hedged.leftovers() == []
 
 
 @pytest.mark.realtime

@@ -285,18 +285,6 @@ async def test_znode_with_lost_create_reply_is_deleted_on_cancellation(
     await wait_until(lambda: are_free(harness, "a"))
 
 
-async def test_delayed_create_after_release_leaves_no_znode(harness: ZooKeeperHarness) -> None:
-    locks, network = await harness.new_proxied_client()
-    await acquire_and_release(locks)
-    (connection,) = network.proxy._connections
-    fault = network.proxy.delay_requests(1.5, harness.request_patterns["acquire"])
-    await asyncio.gather(acquire_and_release(locks), disconnect_after(fault, network.proxy))
-    await wait_until(
-        lambda: connection not in network.proxy._connections
-    )  # The delayed request was delivered.
-    assert (fault.hits, await harness.leftovers()) == (1, [])
-
-
 async def test_duplicate_znode_from_a_delayed_create_is_deleted(harness: ZooKeeperHarness) -> None:
     """A frozen server may apply the create late. The duplicate has the holder's owner token."""
     locks, network = await harness.new_proxied_client()
