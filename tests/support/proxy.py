@@ -184,10 +184,9 @@ class ChaosProxy:
 
         With `deliver=False`, discard the traffic that was held and reset all connections.
         """
-        rules = (self.reply_drops, self.reply_delays, self.request_delays)
+        rules = (self.reply_drops, self.reply_delays, self.request_delays, self.request_holds)
         for faults in (*rules, self.message_drops, self.message_delays):
             faults.clear()
-        self.request_holds.clear()
         if not deliver:
             for connection in self._connections:
                 connection.drops_buffered = True

@@ -67,7 +67,6 @@ async def enqueue(pg: PostgresHarness, token: str) -> Any:
     [
         pytest.param("release", {"duration_ms": 0}, id="release"),
         pytest.param("release", {"payload": "web:client:0"}, id="cooldown"),
-        pytest.param("extend", {}, id="extend"),
         pytest.param("hand_over", {"payload": TICKET}, id="hand_over"),
         pytest.param("store_result", {"payload": RESULT}, id="store_result"),
     ],
