@@ -25,7 +25,8 @@ def create_factory(url: UrlLike) -> BackendFactory:
     """Return the factory for the backend that the scheme of `url` selects.
 
     Raises:
-        TypeError, ValueError: The URL is invalid. The message never shows credentials.
+        TypeError, ValueError: The URL is invalid. The message does not show the password unless a
+            typo has moved it.
         RuntimeError: The backend needs a package that is not installed.
     """
     url = normalize_url(url)
