@@ -16,9 +16,11 @@ from aiodlock import LockClient, PermissionDeniedError
 from tests.support.cli_runner import queued_waiter
 from tests.support.dns import fake_dns, route_by_address
 from tests.support.internals import _zk_lock_queue, _zk_protocol
+from tests.support.virtual.loop import VirtualLoop
 
 A, B, DOWN = "10.0.0.1", "10.0.0.2", "10.0.0.3"
 SASL_REQUIRED = -124
+MAX_SESSION_TIMEOUT_MS = 40_000  # ZooKeeper's default.
 
 
 @dataclass
@@ -75,10 +77,9 @@ class FakeConnection(asyncio.Protocol):
                 ) + self._ensemble.handle(request)
             else:
                 request.read_bytes(12)  # The requested session timeout follows.
-                response, self._has_session = (
-                    _zk_protocol.pack_fields(0, request.read_int(), 0, 1, bytes(16)),
-                    True,
-                )
+                timeout_ms = min(request.read_int(), MAX_SESSION_TIMEOUT_MS)
+                response = _zk_protocol.pack_fields(0, timeout_ms, 0, 1, bytes(16))
+                self._has_session = True
             self._transport.write(_zk_protocol.pack_fields(response))
 
 
@@ -138,6 +139,23 @@ async def test_lease_is_at_risk_before_it_is_lost(fake: FakeEnsemble) -> None:
             await asyncio.sleep(seconds)
             states.append(lease.state)
         assert states == ["at_risk", "lost"]
+
+
+@pytest.mark.parametrize(
+    ("ttl", "timeout_s", "lag_s"), [(None, 40, 5), (20, 30, 7.5)], ids=["default", "not capped"]
+)
+async def test_ping_counts_only_once_it_must_have_reached_the_leader(
+    fake: FakeEnsemble, virtual_loop: VirtualLoop, ttl: float | None, timeout_s: float, lag_s: float
+) -> None:
+    """After a gap in the pings, an extension ends with the session until the next ping counts."""
+    async with create_client() as locks, locks.lock("a", ttl=ttl, auto_extend=False) as lease:
+        full_s = await lease.extend()
+        gap_s = timeout_s / 5
+        virtual_loop.block(gap_s)
+        await asyncio.sleep(lag_s - 0.1)
+        assert await lease.extend() < timeout_s - gap_s - lag_s
+        await asyncio.sleep(0.2)
+        assert await lease.extend() == pytest.approx(full_s, abs=0.01)
 
 
 async def test_waiter_in_a_long_queue_keeps_its_position_without_requests(
