@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import functools
 import itertools
+import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
@@ -440,6 +441,19 @@ async def test_lease_that_expired_before_it_was_discarded_is_reported(
     virtual_loop.block(2 * TTL_S)
     del lease
     await asyncio.sleep(1)
+    assert reports.count() == (1, 1, 1)
+
+
+async def test_closing_the_client_does_not_report_a_loss_again(
+    observed: LockClient, redis: Redis, reports: Reports, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "aiodlock")  # The level of a loss that closing causes.
+    with pytest.raises(LeaseLostError):
+        async with observed.lock(NAME, on_lost="raise") as lease:
+            await redis.flushall()
+            await lease.wait_lost()
+            await observed.aclose()
+    assert caplog.text.count("Lost the lease") == 1
     assert reports.count() == (1, 1, 1)
 
 

@@ -260,9 +260,12 @@ def test_expired_state_machine_stays_expired_under_stress(monkeypatch: pytest.Mo
 
 
 @pytest.mark.usefixtures("tiny_switch_interval")
-async def test_lost_lease_is_never_held_again_under_stress(make_client: MakeClient) -> None:
+@pytest.mark.parametrize("scale", [1, 3], ids=["TTLs below 1 s", "TTLs up to 1.8 s"])
+async def test_lost_lease_is_never_held_again_under_stress(
+    make_client: MakeClient, scale: int
+) -> None:
     """The TTLs are so short that the guard's responses often arrive around the deadlines."""
-    locks = make_client(max_stall=0.5, request_timeout=HANG_TIMEOUT_S)
+    locks = make_client(max_stall=0.5 * scale, request_timeout=HANG_TIMEOUT_S)
     leases: list[Lease] = []
     lost: set[Lease] = set()
     done = threading.Event()
@@ -276,7 +279,7 @@ async def test_lost_lease_is_never_held_again_under_stress(make_client: MakeClie
                     assert lease not in lost
 
     async def hold(name: str) -> None:
-        lease = await locks.lock(name, ttl=random.uniform(0.15, 0.6)).acquire()
+        lease = await locks.lock(name, ttl=random.uniform(0.15, 0.6) * scale).acquire()
         leases.append(lease)
 
     with ThreadPoolExecutor(1) as pool:
@@ -284,7 +287,7 @@ async def test_lost_lease_is_never_held_again_under_stress(make_client: MakeClie
         try:
             for stall_s in (0.3, 0.5, 0.4, 1.2):
                 await asyncio.gather(*(hold(f"{stall_s}:{n}") for n in range(50)))
-                block_the_loop(stall_s)
+                block_the_loop(stall_s * scale)
             await asyncio.sleep(0.1)
         finally:
             done.set()

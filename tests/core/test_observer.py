@@ -322,12 +322,13 @@ async def test_expiry_emits_lost_with_the_reason(
     assert recorder.find_violations() == []
 
 
+@pytest.mark.parametrize("ttl", [0.1, 30])
 async def test_blocked_loop_emits_lost(
-    open_locks: ClientFactory, recorder: RecordingObserver
+    open_locks: ClientFactory, recorder: RecordingObserver, ttl: float
 ) -> None:
     with pytest.raises(LeaseLostError):
-        async with open_locks().lock("x", ttl=0.1):
-            time.sleep(0.3)  # noqa: ASYNC251 - blocks the loop on purpose
+        async with open_locks().lock("x", ttl=ttl):
+            time.sleep(ttl + 0.2)  # noqa: ASYNC251 - blocks the loop on purpose
     assert recorder.event_names == ["waiting", "acquired", "lost"]
     assert recorder.last("lost").reason is LostReason.LOOP_STALLED
 
@@ -344,21 +345,22 @@ class _ReentrantObserver(Observer):
                 lease.check()
 
 
+@pytest.mark.parametrize("ttl", [0.3, 3])
 async def test_observer_that_checks_leases_does_not_prevent_cancellation(
-    make_client: MakeClient,
+    make_client: MakeClient, ttl: float
 ) -> None:
     """The loop is blocked, so all the leases expire at the same time."""
     auditor = _ReentrantObserver()
     locks = make_client(observer=auditor)
 
     async def body(name: str) -> None:
-        async with locks.lock(name, ttl=0.3) as lease:
+        async with locks.lock(name, ttl=ttl) as lease:
             auditor.leases.append(lease)
             await wait_for_cancellation()
 
     bodies = [asyncio.create_task(body(f"n{n}")) for n in range(5)]
     await wait_until(lambda: len(auditor.leases) == 5)
-    time.sleep(0.4)  # noqa: ASYNC251 - blocks the loop on purpose
+    time.sleep(ttl + 0.1)  # noqa: ASYNC251 - blocks the loop on purpose
     async with asyncio.timeout(0.01):
         results = await asyncio.gather(*bodies, return_exceptions=True)
     assert {type(result) for result in results} == {LeaseLostError}

@@ -781,23 +781,24 @@ async def test_block_that_loses_nothing_or_may_finish_has_no_timer(locks: LockCl
 
 
 async def notice_by_check(locks: LockClient, lease: Lease) -> None:
-    time.sleep(2)  # noqa: ASYNC251 - block the loop, so that the watchdog cannot notice
+    time.sleep(lease.ttl + 1)  # noqa: ASYNC251 - so that the watchdog cannot notice
     lease.check()
 
 
 async def notice_on_inner_exit(locks: LockClient, lease: Lease) -> None:
     async with locks.lock("n", reentrant=True):
-        time.sleep(2)  # noqa: ASYNC251
+        time.sleep(lease.ttl + 1)  # noqa: ASYNC251
 
 
+@pytest.mark.parametrize("ttl", [1, 30])
 @pytest.mark.parametrize("notice", [notice_by_check, notice_on_inner_exit])
 async def test_block_that_catches_the_error_and_carries_on_is_stopped(
-    locks: LockClient, notice: Any
+    locks: LockClient, notice: Any, ttl: float
 ) -> None:
     """The task noticed the loss before the watchdog did, so it got no first cancellation."""
     noticed_at = 0.0
     with pytest.raises(LeaseLostError):
-        async with locks.lock("n", ttl=1, reentrant=True) as lease:
+        async with locks.lock("n", ttl=ttl, reentrant=True) as lease:
             with pytest.raises(LeaseLostError):
                 await notice(locks, lease)
             noticed_at = time.monotonic()

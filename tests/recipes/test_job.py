@@ -355,15 +355,16 @@ async def test_permanent_errors_propagate(
     assert len(service.starts) == 1
 
 
+@pytest.mark.parametrize("ttl", [1, 3])
 @pytest.mark.parametrize("every", [None, 10])
 async def test_run_that_finishes_after_its_lease_expired_is_not_repeated(
-    make_client: MakeClient, service: JobService, every: float | None
+    make_client: MakeClient, service: JobService, every: float | None, ttl: float
 ) -> None:
     async def block(lease: Lease) -> None:
-        time.sleep(1.3)  # noqa: ASYNC251
+        time.sleep(ttl + 0.3)  # noqa: ASYNC251
 
     service.body = block
-    job = service.start(make_client(), every=every, ttl=1)
+    job = service.start(make_client(), every=every, ttl=ttl)
     await asyncio.sleep(5)
     assert (len(service.starts), job.done()) == (1, every is None)
     if every is not None:
@@ -400,15 +401,20 @@ async def test_work_that_releases_its_lease_keeps_the_schedule(
     assert service.gaps == pytest.approx([1], abs=0.005)
 
 
-async def test_repeated_lease_losses_back_off(locks: LockClient, service: JobService) -> None:
+@pytest.mark.parametrize("ttl", [1, 3])
+async def test_repeated_lease_losses_back_off(
+    locks: LockClient, service: JobService, ttl: float
+) -> None:
+    blocked_s = ttl + 1
+
     async def block(lease: Lease) -> None:
-        time.sleep(2)  # noqa: ASYNC251
+        time.sleep(blocked_s)  # noqa: ASYNC251
         await wait_for_cancellation()
 
     service.body = block
-    service.start(locks, every=3600, ttl=1, retry=Backoff(initial=1, maximum=60, jitter=0))
-    await service.wait_for_runs(3, 15)
-    assert service.gaps == pytest.approx([2 + 1, 2 + 2], abs=0.005)
+    service.start(locks, every=3600, ttl=ttl, retry=Backoff(initial=1, maximum=60, jitter=0))
+    await service.wait_for_runs(3, 3 * blocked_s + 9)
+    assert service.gaps == pytest.approx([blocked_s + 1, blocked_s + 2], abs=0.005)
 
 
 @pytest.mark.parametrize("every", [None, 3600], ids=["continuous", "periodic"])
