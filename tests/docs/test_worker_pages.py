@@ -234,14 +234,23 @@ def read_celery_example_program() -> str:
     return source.partition("# The web service")[0]
 
 
-# Holds each task back until the file "outage" exists.
+# Holds each task back until the file "outage" exists. The main process reports the task's start,
+# because it learns of it later than the child. If the broker goes down in between, Celery ignores
+# the task's outcome, and the task returns only after the visibility timeout.
 CELERY_OUTAGE_HOOK = """
 import time
 from celery import signals
+from celery.worker.request import Request
+
+class ReportingRequest(Request):
+    def on_accepted(self, *args, **kwargs):
+        super().on_accepted(*args, **kwargs)
+        print("task has started")
+
+charge.Request = ReportingRequest
 
 @signals.task_prerun.connect
 def wait_for_outage(**_):
-    print("task has started")
     while not Path("outage").exists():
         time.sleep(0.01)
 """
