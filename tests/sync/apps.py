@@ -47,16 +47,19 @@ def increment_task() -> None:
 
 
 def sleep_task() -> None:
+    print(f"running in process {os.getpid()}")
     try:
         with locks.lock("limited"):
-            store.set("was holding", 1)
-            time.sleep(60)
+            # Celery logs what `print` writes, and logging would swallow the time limit's exception.
+            os.write(1, b"holding the lock\n")
+            for _ in range(600):  # A signal that arrives just before a sleep does not shorten it.
+                time.sleep(0.1)
     except SoftTimeLimitExceeded:
-        store.incr("time limits")
+        print("time limit exceeded")
 
 
 celery.task(increment_task, name="increment")
-celery.task(sleep_task, name="sleep", soft_time_limit=1)
+celery.task(sleep_task, name="sleep")
 
 
 def wsgi(environ: dict[str, Any], start_response: Callable[..., object]) -> list[bytes]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import signal
 from collections.abc import Iterator
 from typing import Any
@@ -107,18 +108,31 @@ async def test_workers_of_every_kind_lose_no_update(
 
 
 async def test_soft_time_limit_leaves_no_waiter_and_no_lock(
-    server: LockServer, redis: Redis, producer: Any
+    server: LockServer, producer: Any
 ) -> None:
-    async def run_until_time_limit() -> None:
-        producer.send_task("sleep", queue="prefork")
-        await wait_until(lambda: redis.getdel("time limits"), PROCESS_TIMEOUT_S)
+    """Send Celery's signal directly, because its timer could fire before the task is ready."""
+    locks = aiodlock.LockClient.from_url(server.url, request_timeout=HANG_TIMEOUT_S)
+    lock = locks.lock("limited")
 
-    async with aiodlock.LockClient.from_url(server.url) as locks, start_celery(server, "prefork"):
-        lock = locks.lock("limited")
+    async def start_task() -> int:
+        producer.send_task("sleep", queue="prefork")
+        *_, pid = (await worker.expect_line("running in process")).split()
+        return int(pid)
+
+    async def exceed_time_limit(pid: int) -> None:
+        os.kill(pid, signal.SIGUSR1)
+        await worker.expect_line("time limit exceeded")
+
+    async def has_waiter() -> bool:
+        return (await lock.inspect()).waiters == 1
+
+    async with locks, start_celery(server, "prefork") as worker:
         async with lock:
-            await run_until_time_limit()
+            pid = await start_task()
+            await wait_until(has_waiter)
+            await exceed_time_limit(pid)
             assert (await lock.inspect()).waiters == 0
-        assert not await redis.get("was holding")
-        await run_until_time_limit()
-        assert await redis.get("was holding")
+        pid = await start_task()
+        await worker.expect_line("holding the lock")
+        await exceed_time_limit(pid)
         assert not (await lock.inspect()).held
