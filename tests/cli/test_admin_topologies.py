@@ -20,7 +20,7 @@ from tests.support.compat import HAS_CLUSTER_SUPPORT
 from tests.support.internals import ExitCode
 from tests.support.polling import wait_until
 from tests.support.processes.base import PythonProcess
-from tests.support.processes.cli_run import CliRunProcess
+from tests.support.processes.cli_run import CliRunProcess, wait_until_blocked
 from tests.support.redis.script_driver import TOKEN_A
 from tests.support.servers import redis as redis_servers
 from tests.support.servers.quorum import KEY, QuorumNodes
@@ -333,6 +333,7 @@ async def test_break_in_a_terminal_asks_for_confirmation(
     lease = await locks.lock("a", auto_extend=False).acquire()
     async with PseudoTerminal(server.url, *PROGRAM, "break", "a") as terminal:
         await terminal.expect("[y/N]")
+        await wait_until_blocked(terminal.process.pid)
         terminal.send_keys(keys)
         assert await terminal.wait_for_exit() == code
     assert (await locks.lock("a").inspect()).held is is_held

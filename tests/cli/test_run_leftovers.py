@@ -31,6 +31,7 @@ from tests.support.processes.cli_run import (
     CliRunProcess,
     get_process_state,
     is_alive,
+    wait_until_blocked,
 )
 from tests.support.redis.keys import leftover_keys
 
@@ -208,6 +209,8 @@ async def test_worker_can_use_the_terminal_after_a_script_has_handled_ctrl_c(
     ) as terminal:
         await terminal.expect("ready")
         await worker.wait_started()
+        monitor_pid = os.getpgid(worker.pid)  # The monitor reports Ctrl-C to `aiodlock run`.
+        await wait_until_blocked(monitor_pid)
         terminal.send_keys(CTRL_C)
         await terminal.expect("cleaning")
         terminal.send_keys(b"\n")

@@ -28,13 +28,14 @@ IGNORE_SIGTTIN_SCRIPT = (
     "print('rea' + 'dy', flush=True); print('got:' + sys.stdin.readline(), flush=True)"
 )
 IGNORE_SIGTTIN_COMMAND = ("python3", "-S", "-c", IGNORE_SIGTTIN_SCRIPT)
+SLEEP_SCRIPT = """
+import time
+print("rea" + "dy", flush=True)
+for _ in range(6000):  # A signal that arrives just before a sleep does not shorten it.
+    time.sleep(0.1)
+"""
 # Avoid a shell, which can miss a signal while it is starting a process.
-SLEEP_COMMAND = (
-    "python3",
-    "-S",
-    "-c",
-    "import time; print('rea' + 'dy', flush=True); time.sleep(600)",
-)
+SLEEP_COMMAND = ("python3", "-S", "-c", SLEEP_SCRIPT)
 
 
 async def test_command_reads_from_the_terminal(server: LockServer) -> None:

@@ -17,6 +17,7 @@ from aiodlock.testing import lock_server
 from tests.support.cli_runner import run_main
 from tests.support.internals import _build_parser, _find_free_port
 from tests.support.processes.base import PythonProcess, run_python
+from tests.support.processes.cli_run import wait_until_blocked
 
 pytestmark = pytest.mark.realtime
 
@@ -65,6 +66,7 @@ async def test_serves_locks_on_loopback_only(running: RunningServer) -> None:
 async def test_signal_stops_server_and_removes_files(
     trigger: str, running: RunningServer, tmp_path: Path
 ) -> None:
+    await wait_until_blocked(running.command.process.pid)
     if trigger == "ctrl-c":  # A terminal signals the whole process group, including the server.
         os.killpg(running.command.process.pid, signal.SIGINT)
     else:

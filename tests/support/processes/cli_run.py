@@ -71,6 +71,14 @@ def is_alive(pid: int) -> bool:
     return get_process_state(pid) not in ("", "Z")
 
 
+async def wait_until_blocked(pid: int) -> None:
+    """Wait until the process is blocked in a system call. Without /proc, return at once.
+
+    If a signal arrives just before the call, Python runs the handler only when the call returns.
+    """
+    await wait_until(lambda: get_process_state(pid) not in ("R", "D"))
+
+
 def get_process_state(pid: int) -> str:
     """Return the state in /proc, such as "S", "T" or "Z", or "" if the process does not exist."""
     try:
