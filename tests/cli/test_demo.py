@@ -28,7 +28,7 @@ from tests.support.internals import (
     is_expected_outcome,
 )
 from tests.support.polling import wait_until
-from tests.support.processes.base import PythonProcess
+from tests.support.processes.base import PythonProcess, run_python
 from tests.support.processes.cli_run import is_alive
 from tests.support.redis.keys import counter_key
 
@@ -209,6 +209,30 @@ async def test_interrupted_demo_cleans_up(
         assert "Traceback" not in demo.output
         assert message in demo.output
     assert code < 0 or list(tmp_path.iterdir()) == []  # noqa: ASYNC240
+
+
+INTERRUPT_AFTER_FIRST_MESSAGE = """
+import runpy, signal
+from multiprocessing.connection import Connection
+
+receive = Connection.recv
+
+def receive_and_interrupt(pipe):
+    Connection.recv = receive
+    pipe.recv()  # A job has started.
+    assert pipe.poll(30)  # The job has ended.
+    signal.raise_signal(signal.SIGINT)
+
+Connection.recv = receive_and_interrupt
+runpy.run_module("aiodlock", run_name="__main__")
+"""
+
+
+@pytest.mark.deep
+def test_demo_exits_cleanly_if_ctrl_c_discards_a_message_from_a_worker() -> None:
+    code, _, stderr = run_python("-c", INTERRUPT_AFTER_FIRST_MESSAGE, "demo")
+    assert code == 130, stderr
+    assert "Traceback" not in stderr
 
 
 @pytest.mark.deep

@@ -174,8 +174,10 @@ def _run_scenario(
     finally:
         # Kill the workers instead of stopping them cleanly. A worker that exits cleanly would
         # release the lock, and another worker would acquire it after the measurement has ended.
-        for index in range(_WORKER_COUNT):
-            pool.kill(index)
+        pool.kill_workers()
+    # Skip this after an exception. Ctrl-C may have discarded a message that later ones depend on.
+    for index in range(_WORKER_COUNT):
+        pool.read_last_messages(index)
     return pool.history
 
 
@@ -232,11 +234,14 @@ class _WorkerPool:
         _, pipe = self._workers[index]
         pipe.send(job)
 
-    def kill(self, index: int) -> None:
-        """Kill a worker, and process any messages that it sent before it died."""
-        worker, _ = self._workers[index]
-        worker.kill()
-        worker.join()
+    def kill_workers(self) -> None:
+        """Kill all workers, and wait for them to exit."""
+        for worker, _ in self._workers:
+            worker.kill()
+            worker.join()
+
+    def read_last_messages(self, index: int) -> None:
+        """Process any messages that the worker at `index` sent before it was killed."""
         with suppress(CommandError):
             self._read_messages(index)
         # If the worker died during a job, the job's end time is unknown. Record the job as ending
