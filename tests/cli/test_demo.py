@@ -199,7 +199,7 @@ async def test_interrupted_demo_cleans_up(
     """No process survives, and temporary files remain only after SIGKILL."""
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     async with PseudoTerminal("", *PROGRAM, "demo") as demo:
-        await demo.expect("holding")
+        await demo.expect("acquisitions so far")  # Every worker has set up its signal handling.
         assert (
             len(list_session_processes(demo.process.pid)) >= 5
         )  # The demo, the server, and the surviving workers.

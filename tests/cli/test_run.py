@@ -33,6 +33,7 @@ from tests.support.processes.cli_run import (
     get_process_state,
     is_alive,
     run_cli,
+    wait_until_blocked,
 )
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.keys import get_ttls, leftover_keys
@@ -380,6 +381,7 @@ async def test_termination_signal_is_forwarded_to_process_group(
     number = Signals[f"SIG{name}"]
     async with CliRunProcess(server.url, "n", "--", "python3", "-S", "-c", python) as running:
         await running.wait_started()
+        await wait_until_blocked(running.pids[0])  # Python drops a SIGINT just before `execvp`.
         running.process.send_signal(number)
         assert (await running.communicate())[0] == 128 + number
         await running.wait_for_children_exit()
@@ -719,6 +721,7 @@ async def test_password_is_not_exposed(server: LockServer, by_option: bool) -> N
     ) as running:
         await running.wait_started()
         guard = os.getpgid(running.pids[0])
+        await wait_until_blocked(guard)  # Until its `exec` is complete, /proc shows its parent.
         seen = _read_cmdline_and_environ(guard)
         if by_option:
             seen += _read_cmdline_and_environ(running.pids[0])

@@ -213,6 +213,7 @@ async def test_worker_can_use_the_terminal_after_a_script_has_handled_ctrl_c(
         await wait_until_blocked(monitor_pid)
         terminal.send_keys(CTRL_C)
         await terminal.expect("cleaning")
+        await wait_until_blocked(monitor_pid)  # It has sent its report.
         terminal.send_keys(b"\n")
         await terminal.expect(WAITING_MESSAGE)
         assert await redis.exists(KEY)
