@@ -15,6 +15,7 @@ from redis.asyncio import Redis
 from aiodlock import LeaseLostError, LockClient, LockTimeoutError
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
+from tests.support.internals import _logs
 from tests.support.polling import wait_until
 from tests.support.processes import base as processes
 from tests.support.proxy import ChaosProxy
@@ -205,3 +206,35 @@ asyncio.run(main())
         "Still waiting for lock 'x'.*: held by another library .*\n",
         errors,
     )
+
+
+async def test_record_keeps_its_caller_fields_and_traceback(
+    locks: LockClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def send_report() -> None:
+        raise ValueError("no data")
+
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(locks.run_job("job", send_report, every=10), 0.1)
+    (record,) = caplog.records
+    assert caplog.record_tuples == [("aiodlock", logging.ERROR, "Job 'job' failed: no data")]
+    assert (record.filename, record.funcName) == ("work.py", "run_work")
+    assert vars(record)["lock_name"] == "job"
+    assert "in send_report" in caplog.text
+
+
+def test_every_logging_method_names_its_caller(caplog: pytest.LogCaptureFixture) -> None:
+    """`log()` reaches the standard logger through one frame fewer than the other methods."""
+
+    def caller() -> None:
+        _logs.logger.log(logging.WARNING, "one")
+        _logs.logger.warning("two")
+        try:
+            raise KeyError
+        except KeyError:
+            _logs.logger.exception("three")
+
+    caller()
+    sources = [(record.pathname, record.funcName) for record in caplog.records]
+    assert sources == [(__file__, "caller")] * 3
+    assert "KeyError" in caplog.text

@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Annotated, Any
 
+import anyio.to_thread
 import httpx2
 import pytest
 from fastapi import Depends, FastAPI
@@ -95,6 +96,29 @@ async def test_streams_run_one_at_a_time(
         stream.may_end.set()
         assert ["done" in response.text for response in await requests] == [True] * 3
     assert stream.steps == ["begin", "end"] * 3
+    assert await leftover_keys(redis) == []
+
+
+@every_format
+async def test_more_downloads_than_threads_all_finish_one_at_a_time(
+    app: FastAPI, redis: Redis, stream: Stream, body_format: str
+) -> None:
+    """The holder needs a thread for each chunk, so the waiters must not occupy any."""
+    thread_count = int(anyio.to_thread.current_default_thread_limiter().total_tokens)
+    download_count = thread_count + 10
+    arrivals: list[None] = []
+
+    async def record_arrival() -> None:
+        arrivals.append(None)
+
+    lock = Locked("export", wait_timeout=HANG_TIMEOUT_S)
+    add_route(app, body_format, stream.blocking, Depends(record_arrival), lock)
+    async with serve_app(app) as site:
+        downloads = asyncio.gather(*(site.get("/") for _ in range(download_count)))
+        await wait_until(lambda: stream.steps and len(arrivals) == download_count)
+        stream.may_end.set()
+        assert ["done" in response.text for response in await downloads] == [True] * download_count
+    assert stream.steps == ["begin", "end"] * download_count
     assert await leftover_keys(redis) == []
 
 

@@ -1,4 +1,4 @@
-"""The blocking client at process start and exit, and under gevent."""
+"""The blocking client at process start and exit, under gevent, and with logging through Django."""
 
 from __future__ import annotations
 
@@ -289,3 +289,62 @@ with freezegun.freeze_time("2024-01-01"), locks.lock("a"):
     print(locks.lock("a").try_acquire(wait_timeout=0.2))
 """
     assert run(server, script, first=first) == "None\n"
+
+
+DJANGO_LOGGING = """
+import logging, django
+from django.conf import settings
+from django.db import connection, models
+
+database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+settings.configure(DATABASES={"default": database})
+django.setup()
+
+class Entry(models.Model):
+    message = models.TextField()
+
+    class Meta:
+        app_label = "logs"
+
+with connection.schema_editor() as editor:
+    editor.create_model(Entry)
+
+messages = []
+
+class DatabaseHandler(logging.Handler):
+    def emit(self, record):
+        messages.append(record.getMessage())
+        Entry.objects.create(message=record.getMessage())
+
+logging.root.addHandler(DatabaseHandler())
+logging.warning("The handler works outside an event loop")
+assert Entry.objects.count() == 1
+"""
+
+
+def test_client_survives_a_log_handler_that_uses_djangos_orm(server: LockServer) -> None:
+    """The ORM raises in any event loop, including that of the background thread."""
+    script = f"""
+import contextlib, os, signal, time
+from aiodlock import ServerUnreachableError
+from aiodlock.sync import LockClient
+from tests.support.polling import HANG_TIMEOUT_S, block_until
+
+locks = LockClient.from_url({server.url!r})
+with locks.lock("held") as lease:
+    os.kill({server.process.pid}, signal.SIGSTOP)
+    with contextlib.suppress(ServerUnreachableError):
+        locks.lock("other").acquire(wait_timeout=1)
+    block_until(lambda: any("Failed to release" in message for message in messages))
+    failed_at = time.monotonic()
+    os.kill({server.process.pid}, signal.SIGCONT)
+
+    # Only a renewal that was sent after the failure can move the deadline this far.
+    block_until(lambda: time.monotonic() + lease.remaining > failed_at + lease.ttl)
+    with locks.lock("other", wait_timeout=HANG_TIMEOUT_S) as other:
+        print(lease.state, other.state)
+"""
+    code, stdout, stderr = run_script(DJANGO_LOGGING + script)
+    assert (code, stdout) == (0, "held held\n"), stderr
+    assert "SynchronousOnlyOperation" in stderr
+    assert "aiodlock failed to log: Failed to release lock 'other'" in stderr
