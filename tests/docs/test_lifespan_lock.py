@@ -1,4 +1,4 @@
-"""The FastAPI guide's advice for a lock around the lifespan's `yield`, on real Uvicorn."""
+"""The guides' advice for an election that starts in FastAPI's lifespan, on real Uvicorn."""
 
 from __future__ import annotations
 
@@ -47,9 +47,36 @@ async def endless():
     await asyncio.Event().wait()
 """
 
+REJOINING_APP = """
+import asyncio, contextlib, os
+from fastapi import FastAPI
+from aiodlock import LockClient
 
-def run_uvicorn(server: LockServer, directory: Path, *, remedy: bool) -> PythonProcess:
-    (directory / "app.py").write_text(APP)
+locks = LockClient.from_url(os.environ["LOCK_URL"], request_timeout=30)
+elected = asyncio.Event()
+
+async def lead():
+    while True:
+        with contextlib.suppress(Exception):
+            async with locks.election("server"):
+                elected.set()
+                await asyncio.Event().wait()
+
+@contextlib.asynccontextmanager
+async def lifespan(app):
+    async with locks:
+        app.state.leader = asyncio.create_task(lead())
+        await elected.wait()
+        yield
+
+app = FastAPI(lifespan=lifespan)
+"""
+
+
+def run_uvicorn(
+    server: LockServer, directory: Path, *, app: str = APP, remedy: bool = False
+) -> PythonProcess:
+    (directory / "app.py").write_text(app)
     command = "uvicorn app:app --port 0 --timeout-graceful-shutdown 1"
     env = {"LOCK_URL": server.url, "REMEDY": "yes" if remedy else ""}
     return PythonProcess("-m", *command.split(), cwd=directory, env=env)
@@ -93,3 +120,16 @@ async def test_sigterm_stops_the_former_holder_even_during_a_request(
                 assert await former.wait_for_exit() == -signal.SIGTERM
             standby_port = await read_port(standby)
             assert await get_status(standby_port) == 200
+
+
+async def test_sigterm_stops_a_leader_that_rejoins_without_sleeping(
+    server: LockServer, locks: LockClient, tmp_path: Path
+) -> None:
+    """Nothing cancels the loop, so it keeps retrying while the client closes."""
+    async with run_uvicorn(server, tmp_path, app=REJOINING_APP) as leader:
+        await read_port(leader)
+        assert await locks.election("server").leader() is not None
+        leader.process.terminate()
+        assert await leader.wait_for_exit() == -signal.SIGTERM
+        assert await locks.election("server").leader() is None
+        assert "Application shutdown complete" in leader.output

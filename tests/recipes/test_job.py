@@ -9,6 +9,7 @@ import itertools
 import logging
 import math
 import signal
+import sqlite3
 import time
 from collections.abc import AsyncIterator, Callable
 from typing import Any
@@ -16,7 +17,15 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import Backoff, Lease, LockClient, LockTimeoutError, LostReason, WrongLockTypeError
+from aiodlock import (
+    Backoff,
+    Lease,
+    LeaseLostError,
+    LockClient,
+    LockTimeoutError,
+    LostReason,
+    WrongLockTypeError,
+)
 from aiodlock.testing import LockServer, lose_lease
 from tests.conftest import MakeClient
 from tests.support.cancellation import cancel_at_every_step
@@ -399,6 +408,27 @@ async def test_work_that_releases_its_lease_keeps_the_schedule(
     service.start(locks, every=1)
     await service.wait_for_runs(2)
     assert service.gaps == pytest.approx([1], abs=0.005)
+
+
+async def test_job_that_stalls_past_its_ttl_gets_the_loss_from_extend(locks: LockClient) -> None:
+    """A cancellation in place of the error would skip the rollback, and save the debit twice."""
+    stalls = [31, 0]  # In seconds, for each run. The default TTL is 30 s.
+
+    async def debit(lease: Lease) -> None:
+        try:
+            database.execute("INSERT INTO debits VALUES (10)")
+            time.sleep(stalls.pop(0))  # noqa: ASYNC251
+            await lease.extend()
+            database.commit()
+        except LeaseLostError:
+            database.rollback()
+            raise
+
+    with contextlib.closing(sqlite3.connect(":memory:")) as database:
+        database.execute("CREATE TABLE debits (amount)")
+        await locks.run_job("n", debit)
+        assert stalls == []
+        assert database.execute("SELECT amount FROM debits").fetchall() == [(10,)]
 
 
 @pytest.mark.parametrize("ttl", [1, 3])
