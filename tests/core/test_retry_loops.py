@@ -1,4 +1,4 @@
-"""A client that refuses a call lets the event loop run, so a loop that retries cannot block it."""
+"""A closed client yields before it raises, so a loop that retries does not block other tasks."""
 
 from __future__ import annotations
 
