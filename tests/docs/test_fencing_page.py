@@ -1,4 +1,4 @@
-"""Follow the fencing page's advice for a session that has several engines, and for messages."""
+"""Follow the fencing page's advice for a session that has several engines, jobs and messages."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ import sqlalchemy
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from aiodlock import LockClient, StaleFenceError
+from aiodlock import Lease, LockClient, StaleFenceError
 from aiodlock.fencing import Grant, SqlFence
 from tests.conftest import MakeClient
+from tests.support.polling import wait_until
 from tests.support.processes.base import ROOT, extract_code_blocks, run_async_block
 from tests.support.servers.sql import sqlalchemy_engine, to_sqlalchemy_url
 
@@ -87,6 +88,35 @@ async def bank(tmp_path: Path) -> AsyncIterator[AsyncEngine]:
             await SqlFence().create_tables(db)
             await db.execute(sqlalchemy.text("CREATE TABLE accounts AS SELECT 0 AS total"))
         yield engine
+
+
+@pytest.mark.parametrize(
+    "schedule",
+    # The grace period covers the most recent tick, so the cron job's first run starts at once.
+    [{}, {"every": 3600}, {"cron": "0 3 * * *", "misfire_grace": 2 * 86400}],
+    ids=["continuous", "every", "cron"],
+)
+async def test_retry_of_a_failed_job_can_claim_the_fence_again(
+    locks: LockClient, bank: AsyncEngine, schedule: dict[str, Any]
+) -> None:
+    claims: list[str] = []
+
+    async def work(lease: Lease) -> None:
+        try:
+            async with bank.begin() as db:
+                await SqlFence().claim(db, lease)
+        except StaleFenceError:
+            claims.append("rejected")
+        else:
+            claims.append("committed")
+        if len(claims) == 1:
+            raise OSError("the mail server is down")
+
+    async with asyncio.TaskGroup() as tasks:
+        job = tasks.create_task(locks.run_job("report", work, **schedule))
+        await wait_until(lambda: len(claims) >= 2)
+        job.cancel()
+    assert claims[:2] == ["committed", "committed"]
 
 
 async def test_message_with_a_token_is_lost_if_its_sender_does_not_wait(
