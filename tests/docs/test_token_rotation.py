@@ -275,6 +275,7 @@ async def test_token_is_not_rotated_late_if_the_lock_stays_busy_and_the_caller_h
 ) -> None:
     provider.may_reply.set()
     caller = Caller(service, locks, wait_timeout_s=SHORT_TIMEOUT_S)
+    await locks.lock(LOCK_NAME).inspect()  # Connect now, so that the short wait is not spent on it.
     async with make_client().lock(LOCK_NAME):
         task = asyncio.create_task(caller.run())
         await caller.has_started.wait()
