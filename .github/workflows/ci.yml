@@ -24,6 +24,7 @@ jobs:
           - tests-3.13
           - tests-3.14
           - tests-3.15
+          - unusual
           - oldest
           - deep
     steps:
