@@ -8,11 +8,14 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
+import httpx2
 import pytest
 
+from aiodlock import LockClient
 from aiodlock.testing import LockServer, postgres_server
 from tests.support.internals import _build_parser
-from tests.support.processes.base import ROOT, check_output
+from tests.support.polling import HANG_TIMEOUT_S
+from tests.support.processes.base import ROOT, PythonProcess, check_output
 from tests.support.servers.sql import PostgresDatabase
 
 pytestmark = pytest.mark.deep
@@ -63,6 +66,21 @@ async def test_fastapi_service_and_celery_worker_share_a_lock() -> None:
     assert (during, charged) == ("Edit during the charge: 423", "The worker has charged invoice 42")
     assert after.startswith("Edit after the charge: 200 with token ")
     assert int(after.split()[-1]) > int(charging.split()[-1])
+
+
+async def test_celery_example_locks_the_same_invoice_despite_a_leading_zero(
+    server: LockServer, locks: LockClient
+) -> None:
+    command = ("-m", "uvicorn", "fastapi_celery:app", "--port", "0")
+    async with (
+        PythonProcess(*command, cwd=EXAMPLES, env={"AIODLOCK_URL": server.url}) as web,
+        httpx2.AsyncClient(timeout=HANG_TIMEOUT_S, trust_env=False) as client,
+    ):
+        *_, address = (await web.expect_line("running on")).partition("running on ")
+        edit = f"{address.split()[0]}/invoices/042/edit"
+        async with locks.lock("invoice:42"):
+            assert (await client.post(edit)).status_code == 423
+        assert (await client.post(edit)).status_code == 200
 
 
 def test_celery_example_installs_the_dependencies_of_its_broker() -> None:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import functools
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import httpx2
 import pytest
-from fastapi import FastAPI
+from fastapi import Depends, FastAPI, HTTPException
+from fastapi.security import APIKeyHeader, HTTPAuthorizationCredentials, HTTPBearer
 from redis.asyncio import Redis
 from sqlalchemy import event, text
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -24,9 +25,11 @@ from aiodlock.fastapi import Locked
 from aiodlock.fencing import Grant, SqlFence
 from aiodlock.testing import LockServer, lose_lease
 from conftest import DOCS_REDIS_URL, QUICKSTART_REDIS_URL
+from tests.conftest import MakeClient
 from tests.integrations.fastapi_apps import RunningApp, asgi_client, create_app, serve_app
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
-from tests.support.processes.base import ROOT, extract_code_blocks
+from tests.support.processes.base import ROOT, extract_code_blocks, run_source
+from tests.support.recorder import RecordingObserver
 from tests.support.redis.keys import leftover_keys
 from tests.support.servers.sql import sqlalchemy_engine
 from tests.support.versions import needs_newer_fastapi
@@ -40,13 +43,6 @@ REJECT_UPDATES = "CREATE TRIGGER full BEFORE UPDATE ON chat BEGIN SELECT raise(A
 def read_first_block(page: str, heading: str) -> str:
     section = (ROOT / page).read_text("utf-8").partition(f"{heading}\n")[2]
     return section.partition("```python\n")[2].partition("```")[0]
-
-
-def run_source(source: str, **names: Any) -> dict[str, Any]:
-    """Run an example that can use `names`, and return its variables."""
-    namespace = {"__name__": "__main__", **names}
-    exec(compile(source, "example", "exec", dont_inherit=True), namespace)
-    return namespace
 
 
 async def has_waiter(locks: LockClient, name: str) -> bool:
@@ -175,6 +171,42 @@ async def test_guide_example_takes_nothing_back_after_a_later_holder_has_claimed
             await SqlFence().claim(connection, Grant("item:1", 2**53 - 1))
         assert (await client.post("/returns")).status_code == 409
         assert await read_stock(engine) == 4
+
+
+def get_user_by_token(token: Annotated[HTTPAuthorizationCredentials, Depends(HTTPBearer())]) -> str:
+    if token.credentials != "right":
+        raise HTTPException(401)
+    return "ann"
+
+
+def get_user_by_key(key: Annotated[str, Depends(APIKeyHeader(name="Key"))]) -> str:
+    if key != "right":
+        raise HTTPException(401)
+    return "ann"
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize(
+    ("get_user", "header", "valid_value"),
+    [(get_user_by_token, "Authorization", "Bearer right"), (get_user_by_key, "Key", "right")],
+    ids=["HTTPBearer", "APIKeyHeader"],
+)
+async def test_security_scheme_keeps_a_stranger_from_requesting_the_lock(
+    make_client: MakeClient, get_user: Callable[..., str], header: str, valid_value: str
+) -> None:
+    observer = RecordingObserver()
+    app = create_app(make_client(observer=observer))
+
+    @app.post("/", dependencies=[Depends(get_user), Locked("item")])
+    async def buy() -> None: ...
+
+    async with asgi_client(app) as client:
+        for headers in ({}, {header: ""}, {header: "wrong"}, {header: "Bearer wrong"}):
+            response = await client.post("/", headers=headers)
+            assert observer.event_names == []
+            assert response.status_code in (401, 403)  # The oldest supported FastAPI uses 403.
+        assert (await client.post("/", headers={header: valid_value})).status_code == 200
+    assert "acquired" in observer.event_names
 
 
 # The recipe for streams that write

@@ -288,6 +288,43 @@ async def test_paused_django_refund_does_not_overwrite_a_later_charge(
     assert any(line.startswith("Ran 1 test ") for line in lines)
 
 
+DJANGO_DECORATOR_TEST = """
+from django.db import transaction
+from django.test import TransactionTestCase
+from shop.views import Invoice, locks
+
+@locks.locked("invoices")
+{atomic}
+def create_invoice():
+    Invoice.objects.create()
+
+class DecoratorTests(TransactionTestCase):
+    def test_only_a_call_outside_a_transaction_writes(self):
+        with transaction.atomic(), self.assertRaisesMessage(RuntimeError, {error!r}):
+            create_invoice()
+        self.assertEqual(Invoice.objects.count(), 0)
+        self.assertFalse(locks.lock("invoices").inspect().held)
+
+        create_invoice()
+        self.assertEqual(Invoice.objects.count(), 1)
+"""
+
+
+async def test_decorated_django_function_raises_and_writes_nothing_in_its_callers_transaction(
+    server: LockServer, postgres: LockServer, tmp_path: Path
+) -> None:
+    page = (ROOT / "docs/primitives/lock.md").read_text()
+    (atomic,) = re.findall(r"`(@transaction\.atomic.*?)`", page)
+    source = DJANGO_DECORATOR_TEST.format(atomic=atomic, error=DURABLE_ERROR)
+    write_project("django.md", tmp_path, {**DJANGO_FILES, "test_decorator.py": source})
+    use_postgres(tmp_path, postgres)
+    replace_in_file(tmp_path / "test_settings.py", "memory://", server.url)
+    lines = await check_output(
+        "-m", "django", "test", "test_decorator", "--settings", "test_settings", cwd=tmp_path
+    )
+    assert any(line.startswith("Ran 1 test ") for line in lines)
+
+
 def replace_in_file(path: Path, old: str, new: str) -> None:
     text = path.read_text()
     assert old in text

@@ -185,6 +185,13 @@ def extract_code_blocks(page: str, heading: str) -> list[str]:
     ]
 
 
+def run_source(source: str, **names: Any) -> dict[str, Any]:
+    """Run an example that can use `names`, and return its variables."""
+    namespace = {"__name__": "__main__", **names}
+    exec(compile(source, "example", "exec", dont_inherit=True), namespace)
+    return namespace
+
+
 async def run_async_block(source: str, namespace: dict[str, Any]) -> None:
     """Run a code block that has a top-level `await`, with `namespace` as its global variables."""
     code = compile(source, "example", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
