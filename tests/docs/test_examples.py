@@ -61,7 +61,7 @@ async def test_fastapi_instances_sell_exactly_the_stock(
 
 
 async def test_fastapi_service_and_celery_worker_share_a_lock() -> None:
-    # Celery prints a warning first if it runs as root.
+    # The main process buffers its output, so the service's line and Celery's warnings come first.
     *_, charging, during, charged, after = await run_example("fastapi_celery.py")
     assert (during, charged) == ("Edit during the charge: 423", "The worker has charged invoice 42")
     assert after.startswith("Edit after the charge: 200 with token ")
