@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 import time
 from asyncio.subprocess import PIPE
@@ -18,16 +17,21 @@ from redis.exceptions import RedisError, ResponseError
 
 from aiodlock import LockClient
 from aiodlock.testing import LockServer, lock_server
+from tests.support.doctor import (
+    DURABLE_OPTIONS,
+    LONG_TIMEOUT_PLAN,
+    DoctorResult,
+    healthy_server,
+    run_doctor,
+)
 from tests.support.internals import (
     DiagnosticsConfig,
     _doctor_collect,
     _doctor_connection,
     build_findings,
     collect_facts,
-    format_json,
     parse_redis_url,
     run_checks,
-    run_diagnostics,
 )
 from tests.support.polling import wait_until
 from tests.support.processes.base import PythonProcess
@@ -44,29 +48,8 @@ from tests.support.servers.redis import (
 
 pytestmark = pytest.mark.deep
 
-DURABLE_OPTIONS = ("--appendonly", "yes", "--appendfsync", "always")
 NODES = 3
-# With these limits, a pause of the test machine is not reported as a slow server.
-LONG_TIMEOUT_PLAN = DiagnosticsConfig(ttl=300, request_timeout=30)
 ROOT = Path(__file__).parents[2]
-
-
-class DoctorResult:
-    """The exit code and JSON output of `doctor`, with its findings indexed by kind."""
-
-    def __init__(self, code: int, output: str) -> None:
-        self.code, self.output = code, output
-        found = json.loads(output)["findings"]
-        self.ok = {one["id"]: one["result"] for one in found if one["severity"] == "ok"}
-        self.bad = {one["id"]: one["result"] for one in found if one["severity"] != "ok"}
-        self.kinds = set(self.bad)
-        self.fixes = {one["id"]: one["fix"] for one in found if one["severity"] != "ok"}
-
-
-async def run_doctor(*urls: str, plan: DiagnosticsConfig = LONG_TIMEOUT_PLAN) -> DoctorResult:
-    """Run the diagnostics in this process, which avoids the cost of starting Python."""
-    found, code = await run_diagnostics(urls, plan)
-    return DoctorResult(code, format_json(found, plan, code))
 
 
 async def get_findings_by_kind(url: str) -> dict[str, str]:
@@ -88,11 +71,6 @@ async def run_doctor_process(*argv: str, **environment: str) -> tuple[int, str, 
         out, err = await program.process.communicate()
     assert program.process.returncode is not None
     return program.process.returncode, out.decode(), err.decode()
-
-
-def healthy_server(*options: str) -> LockServer:
-    """Return a server that has no problems other than those caused by `options`."""
-    return lock_server(*DURABLE_OPTIONS, *options)
 
 
 async def list_keys(server: LockServer) -> list[str]:

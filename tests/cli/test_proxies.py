@@ -9,8 +9,8 @@ import pytest
 
 from aiodlock import LockClient, PermissionDeniedError, ServerUnreachableError
 from aiodlock.testing import LockServer
-from tests.cli.test_doctor_servers import healthy_server, run_doctor
 from tests.support.cli_runner import CliRunner
+from tests.support.doctor import healthy_server, run_doctor
 from tests.support.internals import FINDING_KINDS, pack_args
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
 from tests.support.proxy import ChaosProxy

@@ -20,13 +20,14 @@ from redis.asyncio import Redis
 from aiodlock import LockClient
 from aiodlock.testing import LockServer
 from tests.support.cli_runner import run_main
-from tests.support.holders import script_digest
+from tests.support.holders import KEY, script_digest, wait_until_extended
 from tests.support.internals import SignalHandler, _run_process, get_server_address
 from tests.support.polling import wait_until
 from tests.support.processes.base import run_python
 from tests.support.processes.cli_run import (
     COMMAND_IGNORING_SIGTERM,
     COMMAND_WITH_CHILD,
+    RUN_COMMAND,
     RUN_TIMEOUT_S,
     SHORT_TTL,
     CliRunProcess,
@@ -42,8 +43,6 @@ from tests.support.servers.redis import create_acl_user
 
 pytestmark = pytest.mark.deep
 
-KEY = "aiodlock:{n}"
-RUN_COMMAND = (sys.executable, "-m", "aiodlock", "run")
 THREE_URLS = ("--url", "redis://h", "--url", "redis://i", "--url", "redis://j")
 # A command that exits with code 0 on SIGUSR1.
 WAIT_FOR_SIGUSR1 = ("sh", "-c", "trap 'exit 0' USR1; echo ready; while :; do sleep 0.01; done")
@@ -804,17 +803,6 @@ async def test_run_on_several_urls_locks_a_majority(nodes: QuorumNodes, between:
         values = await nodes.get_values(KEY)
         holding = [value for value in values if f"/{fencing_token}" in str(value)]
         assert len(holding) > len(values) / 2
-
-
-async def wait_until_extended(redis: Redis) -> None:
-    """Wait until the TTL of the lock goes up."""
-    readings = [await redis.pttl(KEY)]
-
-    async def has_gone_up() -> bool:
-        readings.append(await redis.pttl(KEY))
-        return bool(readings[-1] > readings[-2])
-
-    await wait_until(has_gone_up)
 
 
 async def _count_waiters(locks: LockClient) -> int:

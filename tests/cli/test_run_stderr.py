@@ -16,12 +16,17 @@ import pytest
 from redis.asyncio import Redis
 
 from aiodlock.testing import LockServer
-from tests.cli.test_run import KEY, RUN_COMMAND, wait_until_extended
-from tests.cli.test_run_terminal import CTRL_C, SLEEP_COMMAND
-from tests.support.cli_runner import PseudoTerminal
+from tests.support.cli_runner import CTRL_C, PseudoTerminal
+from tests.support.holders import KEY, wait_until_extended
 from tests.support.internals import _run_stderr
 from tests.support.polling import wait_until
-from tests.support.processes.cli_run import RUN_TIMEOUT_S, SHORT_TTL, is_alive
+from tests.support.processes.cli_run import (
+    RUN_COMMAND,
+    RUN_TIMEOUT_S,
+    SHORT_TTL,
+    SLEEP_COMMAND,
+    is_alive,
+)
 
 pytestmark = pytest.mark.deep
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 import signal
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,15 +11,18 @@ from redis.asyncio import Redis
 
 from aiodlock import LockClient
 from aiodlock.testing import LockServer
-from tests.support.cli_runner import COMMAND_TIMEOUT_S, PseudoTerminal
+from tests.support.cli_runner import COMMAND_TIMEOUT_S, CTRL_C, CTRL_Z, PseudoTerminal
 from tests.support.polling import wait_until
-from tests.support.processes.cli_run import SHORT_TTL, get_process_state
+from tests.support.processes.cli_run import (
+    RUN_COMMAND,
+    SHORT_TTL,
+    SLEEP_COMMAND,
+    get_process_state,
+)
 from tests.support.redis.keys import leftover_keys
 
 pytestmark = pytest.mark.deep
 
-CTRL_C, CTRL_Z = b"\x03", b"\x1a"
-RUN_COMMAND = (sys.executable, "-m", "aiodlock", "run")
 READ_LINE_COMMAND = ("sh", "-c", "echo re''ady; read line; echo got:$line")
 # A background process that ignores SIGTTIN gets a read error instead of being stopped.
 IGNORE_SIGTTIN_SCRIPT = (
@@ -28,14 +30,6 @@ IGNORE_SIGTTIN_SCRIPT = (
     "print('rea' + 'dy', flush=True); print('got:' + sys.stdin.readline(), flush=True)"
 )
 IGNORE_SIGTTIN_COMMAND = ("python3", "-S", "-c", IGNORE_SIGTTIN_SCRIPT)
-SLEEP_SCRIPT = """
-import time
-print("rea" + "dy", flush=True)
-for _ in range(6000):  # A signal that arrives just before a sleep does not shorten it.
-    time.sleep(0.1)
-"""
-# Avoid a shell, which can miss a signal while it is starting a process.
-SLEEP_COMMAND = ("python3", "-S", "-c", SLEEP_SCRIPT)
 
 
 async def test_command_reads_from_the_terminal(server: LockServer) -> None:

@@ -16,11 +16,11 @@ from redis.asyncio import Redis
 
 from aiodlock import Lease, LockClient
 from aiodlock.testing import LockServer
-from tests.backends.redis.test_failover_grace import end_grace_period
 from tests.support.cancellation import cancel_at_every_step
 from tests.support.internals import TransientError, get_inspector
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
 from tests.support.proxy import ChaosProxy, HeldRequest
+from tests.support.redis.grace import end_grace_period
 from tests.support.redis.traffic import logged_warnings
 
 pytestmark = pytest.mark.realtime

@@ -12,20 +12,17 @@ import pytest
 
 from aiodlock import LeaseLostError, LockClient
 from aiodlock.testing import LockServer, lose_lease
-from tests.core.test_nested_loss import INNER_BLOCKS, OUTER_BLOCKS, PERSISTENT_BLOCKS, Block, Work
+from tests.core.blocks import (
+    INNER_BLOCKS,
+    OUTER_BLOCKS,
+    PERSISTENT_BLOCKS,
+    Block,
+    Work,
+    fail_in_group,
+)
 
 IS_AFFECTED: Final = sys.version_info < (3, 13)
 BLOCKS: Final = INNER_BLOCKS | OUTER_BLOCKS
-
-
-async def fail() -> None:
-    await asyncio.sleep(0.1)
-    raise ValueError
-
-
-async def fail_in_group() -> None:
-    async with asyncio.TaskGroup() as group:
-        group.create_task(fail())
 
 
 async def fail_in_own_task() -> None:

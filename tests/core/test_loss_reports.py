@@ -29,7 +29,7 @@ from aiodlock.fastapi import Locked, install
 from aiodlock.otel import OtelObserver
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.core.test_names import get
+from tests.integrations.fastapi_apps import get
 from tests.support.holders import warm_up
 from tests.support.internals import get_controller
 from tests.support.polling import block_until, wait_for_cancellation

@@ -24,19 +24,9 @@ from aiodlock.fastapi import Locked, install
 from aiodlock.fencing import Grant, RedisFence, SqlFence
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
+from tests.integrations.fastapi_apps import get
 from tests.support.names import make_member
 from tests.support.polling import wait_for_cancellation
-
-
-async def get(app: FastAPI, path: str) -> None:
-    """Call the app directly, so that an error in a dependency propagates."""
-
-    async def discard(message: object) -> None:
-        pass
-
-    scope = {"type": "http", "method": "GET", "path": path, "headers": [], "query_string": b""}
-    await app(scope, asyncio.Queue[Any]().get, discard)
-
 
 # Each of these uses `name` in one way, and calls `look` while its keys exist.
 

@@ -15,8 +15,6 @@ from redis.asyncio import Redis
 
 from aiodlock import Lease, LockClient
 from aiodlock.fencing import RedisFence, SqlFence
-from tests.backends.redis.test_failover_grace import end_grace_period
-from tests.backends.zookeeper.test_virtual import FakeConnection, FakeEnsemble
 from tests.conftest import MakeClient
 from tests.support.dns import route_by_address
 from tests.support.internals import (
@@ -26,7 +24,9 @@ from tests.support.internals import (
     build_setup_sql,
     postgres_key_for,
 )
+from tests.support.redis.grace import end_grace_period
 from tests.support.virtual.etcd import FakeEtcd, connect_without_sockets
+from tests.support.virtual.zookeeper import FakeConnection, FakeEnsemble
 
 CLIENT_ID = "0123456789abcdef0123456789abcdef"
 HOLDER = "web-1:0123456789abcdef0123456789abcdef"

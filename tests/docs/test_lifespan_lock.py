@@ -12,9 +12,8 @@ import pytest
 
 from aiodlock import LockClient
 from aiodlock.testing import LockServer
-from tests.integrations.test_fastapi_servers import read_port
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
-from tests.support.processes.base import PythonProcess
+from tests.support.processes.base import PythonProcess, read_port
 
 pytestmark = pytest.mark.deep
 

@@ -12,11 +12,10 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Annotated, Any, NamedTuple, Self
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, Self
 
 import anyio
 import httpx2
-import uvicorn
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse, StreamingResponse
 from starlette.middleware.base import BaseHTTPMiddleware, RequestResponseEndpoint
@@ -27,6 +26,9 @@ from aiodlock import Lease, LockClient
 from aiodlock.fastapi import Locked, install
 from aiodlock.testing import LockServer
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
+
+if TYPE_CHECKING:
+    import uvicorn
 
 
 def create_app(locks: LockClient, **options: Any) -> FastAPI:
@@ -53,6 +55,16 @@ async def asgi_client(app: FastAPI) -> AsyncIterator[httpx2.AsyncClient]:
         yield client
 
 
+async def get(app: FastAPI, path: str) -> None:
+    """Call the app directly, so that an error in a dependency propagates."""
+
+    async def discard(message: object) -> None:
+        pass
+
+    scope = {"type": "http", "method": "GET", "path": path, "headers": [], "query_string": b""}
+    await app(scope, asyncio.Queue[Any]().get, discard)
+
+
 class RunningApp:
     """A uvicorn server running in the test's event loop, and an HTTP client for it."""
 
@@ -71,6 +83,8 @@ class RunningApp:
 @asynccontextmanager
 async def serve_app(app: FastAPI, **config: Any) -> AsyncIterator[RunningApp]:
     """Serve `app` with uvicorn for the duration of the block. `config` goes to uvicorn."""
+    import uvicorn  # Tests that call an app directly do not need it.
+
     # With log_config=None, uvicorn's records reach the tests through the root logger.
     server = uvicorn.Server(
         uvicorn.Config(app, port=0, log_config=None, timeout_keep_alive=60, **config)

@@ -19,7 +19,7 @@ from aiodlock.fastapi import Locked
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.integrations.fastapi_apps import create_app
-from tests.integrations.test_fastapi_transactions import Counter, post_concurrently, raises_deadlock
+from tests.integrations.fastapi_transactions import Counter, post_concurrently, raises_deadlock
 from tests.support.internals import AcquireLimits, RedisBackend
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy

@@ -15,7 +15,7 @@ from redis.asyncio import Redis
 from aiodlock import LockClient
 from aiodlock.testing import LockServer
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
-from tests.support.processes.base import PythonProcess
+from tests.support.processes.base import PythonProcess, read_port
 
 pytestmark = pytest.mark.deep
 
@@ -24,10 +24,6 @@ COMMANDS = {
     "uvicorn": ("-m", "uvicorn", APP, "--port", "0"),
     "hypercorn": ("-m", "hypercorn", APP, "--bind", "127.0.0.1:0", "--workers", "0"),
 }
-
-
-async def read_port(process: PythonProcess) -> int:
-    return int((await process.expect_line("unning on")).rpartition(":")[2].split()[0])
 
 
 def build_http2_request(path: str) -> bytes:

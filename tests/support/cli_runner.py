@@ -22,6 +22,7 @@ from tests.support.polling import wait_until
 PROGRAM = (sys.executable, "-m", "aiodlock")
 COMMAND_TIMEOUT_S = 30.0
 """Long enough that only a hung command reaches it."""
+CTRL_C, CTRL_Z = b"\x03", b"\x1a"
 
 
 class CliResult(NamedTuple):

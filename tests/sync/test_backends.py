@@ -28,7 +28,7 @@ from tests.support.servers.redis import (
     start_sentinels,
 )
 from tests.support.servers.zookeeper import ZooKeeperServer
-from tests.sync.test_interruption import press_ctrl_c
+from tests.sync.signals import press_ctrl_c
 
 pytestmark = pytest.mark.deep
 

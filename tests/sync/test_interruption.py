@@ -17,16 +17,13 @@ from aiodlock import LockEvent, Observer
 from aiodlock.sync import LockClient
 from aiodlock.testing import LockServer
 from tests.support.polling import HANG_TIMEOUT_S, block_until
+from tests.sync.signals import press_ctrl_c
 
 pytestmark = pytest.mark.realtime
 
 
 class SoftTimeLimitError(Exception):
     """Like Celery's exception, and unlike `KeyboardInterrupt`, this is an ordinary `Exception`."""
-
-
-def press_ctrl_c() -> None:
-    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 
 
 def run_with_interruption(scenario: Callable[[], object], step: int) -> bool:

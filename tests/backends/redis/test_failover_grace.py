@@ -23,40 +23,24 @@ from aiodlock import (
     sync,
 )
 from aiodlock.testing import LockServer, lock_server
-from tests.backends.redis.test_sentinel_failover import SentinelDeployment
 from tests.conftest import MakeClient
 from tests.support.cli_runner import CliRunner
 from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
 from tests.support.internals import AcquireLimits, RedisBackend, _grace, _keys
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
+from tests.support.redis.grace import GRACE_S, MARKER, assert_grace_period, end_grace_period
 from tests.support.redis.grace_model import GraceRedisModel
 from tests.support.redis.model import ServerError
 from tests.support.servers.redis import MINIMAL_PERMISSIONS, create_acl_user, execute_command
 from tests.support.virtual.loop import VirtualLoop
+from tests.support.virtual.sentinel import SentinelDeployment
 
-GRACE_S = 9.0
 KEYS = _keys.build_keys("aiodlock:", "a")
-MARKER = _keys.build_marker_key("aiodlock:")
 
 
 def approx(seconds: float) -> Any:
     return pytest.approx(seconds, abs=0.1)
-
-
-async def assert_grace_period(client: LockClient, name: str = "a") -> None:
-    with pytest.raises(ServerUnreachableError, match="until its grace period"):
-        await client.lock(name).try_acquire()
-
-
-async def end_grace_period(client: LockClient, redis: Redis) -> None:
-    """Start the first grace period of a new server, and end it by making the marker look old."""
-    await assert_grace_period(client, "first")
-    await redis.eval(
-        "redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]):gsub('%d+$', '0')), 'KEEPTTL')",
-        1,
-        MARKER,
-    )
 
 
 @pytest.fixture

@@ -12,7 +12,6 @@ import pytest
 
 from aiodlock import Lease, LeaseLostError, LockClient, LostReason
 from aiodlock.testing import LockServer
-from tests.backends.redis.test_sentinel_failover import SentinelDeployment
 from tests.conftest import MakeClient
 from tests.support.holders import (
     LOCK_TYPES,
@@ -27,6 +26,7 @@ from tests.support.proxy import ChaosProxy
 from tests.support.recorder import RecordingObserver
 from tests.support.timing import assert_elapsed
 from tests.support.virtual.loop import VirtualLoop
+from tests.support.virtual.sentinel import SentinelDeployment
 
 CHECK_DELAY_S = 0.05
 

@@ -28,13 +28,13 @@ from aiodlock import (
 from aiodlock.fastapi import Locked
 from aiodlock.fencing import RedisFence, StaleFenceError
 from aiodlock.testing import LockServer, lose_lease, memory_client, paused
-from tests.backends.redis.test_failover_grace import GRACE_S, MARKER, end_grace_period
 from tests.conftest import MakeClient
 from tests.integrations.fastapi_apps import asgi_client, create_app
 from tests.support.cli_runner import CliRunner
 from tests.support.internals import _clock, _keys
 from tests.support.processes.base import run_python
 from tests.support.proxy import ChaosProxy
+from tests.support.redis.grace import GRACE_S, MARKER, end_grace_period
 from tests.support.servers.quorum import QuorumNodes
 from tests.support.servers.redis import MINIMAL_PERMISSIONS, SERVICE, create_acl_user
 from tests.support.timing import approx_s, assert_elapsed, wait_for_full_waiter_ttl

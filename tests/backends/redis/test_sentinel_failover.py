@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
-from typing import Any, cast
 
 import pytest
-from redis.asyncio import Redis
 from redis.asyncio.sentinel import Sentinel
 from redis.exceptions import ConnectionError as RedisConnectionError
 
@@ -20,44 +18,17 @@ from tests.support.holders import has_subscription
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis import traffic
-from tests.support.redis.keys import counter_key
-from tests.support.servers.redis import HOST, SERVICE
+from tests.support.servers.redis import HOST
 from tests.support.timing import approx_s
 from tests.support.virtual.loop import VirtualLoop
 from tests.support.virtual.redis import VirtualServer
-from tests.support.virtual.sentinel import VirtualSentinel
-
-FAILOVER_TIMEOUT_S = 2.0
-"""The documented limit for accepting a reply from a replaced primary."""
-
-AcquireFunction = Callable[[str], Awaitable[object]]
-
-
-class SentinelDeployment:
-    """Three Sentinels and two servers without replication, so a key shows who granted it."""
-
-    def __init__(self, loop: VirtualLoop, stack: AsyncExitStack) -> None:
-        self.loop = loop
-        self.stack = stack
-        self.old, self.new = VirtualServer(loop), VirtualServer(loop)
-        self.sentinels = [VirtualSentinel(loop, self.old.port) for _ in range(3)]
-
-    def redis(self, kind: type[Sentinel] = Sentinel, **options: Any) -> Redis:
-        addresses = [(HOST, sentinel.port) for sentinel in self.sentinels]
-        manager = kind(addresses, sentinel_kwargs={"protocol": 2}, **options)
-        redis = manager.master_for(SERVICE)
-        for client in (*manager.sentinels, redis):
-            self.stack.push_async_callback(client.aclose)
-        return cast(Redis, redis)
-
-    async def locks(self, **options: Any) -> LockClient:
-        return await self.stack.enter_async_context(LockClient(self.redis(**options)))
-
-    def announce(self, *indexes: int) -> None:
-        """Make the given Sentinels, or all of them, name the new primary."""
-        for index in indexes or range(3):
-            self.sentinels[index].primary_port = self.new.port
-            self.sentinels[index].epoch = 1
+from tests.support.virtual.sentinel import (
+    FAILOVER_TIMEOUT_S,
+    AcquireFunction,
+    SentinelDeployment,
+    VirtualSentinel,
+    has_granted,
+)
 
 
 @pytest.fixture
@@ -85,11 +56,6 @@ async def acquire(
 async def acquire_and_release(locks: LockClient, name: str) -> bool:
     """Acquire and release `name`, which leaves a fencing counter on the granting server."""
     return await (await locks.lock(name).acquire(wait_timeout=3)).release()
-
-
-async def has_granted(server: VirtualServer, name: str) -> bool:
-    async with Redis.from_url(server.url) as redis:
-        return bool(await redis.keys(f"*{name}*") or await redis.exists(counter_key(name)))
 
 
 @pytest.mark.parametrize("client", ["new", "idle", "blocked"])

@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 import trustme
 
-from tests.cli.test_doctor_servers import run_doctor
+from tests.support.doctor import run_doctor
 from tests.support.internals import DiagnosticsConfig
 from tests.support.proxy import ChaosProxy
 from tests.support.servers.zookeeper import ZooKeeperServer, ensemble_url, start_ensemble

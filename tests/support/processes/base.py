@@ -136,6 +136,10 @@ class WorkerProcess:
                 self.on_line(line.decode())
 
 
+async def read_port(process: PythonProcess) -> int:
+    return int((await process.expect_line("unning on")).rpartition(":")[2].split()[0])
+
+
 async def check_output(
     *arguments: str, cwd: Path = ROOT, env: Mapping[str, str] | None = None
 ) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from asyncio.subprocess import PIPE
 from pathlib import Path
 from typing import Self
@@ -11,6 +12,7 @@ from tests.support.polling import wait_until
 from tests.support.processes.base import PythonProcess
 
 RUN_TIMEOUT_S = 30.0
+RUN_COMMAND = (sys.executable, "-m", "aiodlock", "run")
 # For tests that wait for an extension or an expiry. `aiodlock run` gives an extension a third of
 # the TTL, so this is the shortest TTL that is no stricter than the request timeout of 2 s.
 SHORT_TTL = ("--ttl", "6")
@@ -18,6 +20,14 @@ SHORT_TTL = ("--ttl", "6")
 COMMAND_WITH_CHILD = ("sh", "-c", "sleep 600 & echo $$ $!; wait")
 # The same, but both processes ignore SIGTERM.
 COMMAND_IGNORING_SIGTERM = ("sh", "-c", "trap '' TERM; sleep 600 & echo $$ $!; wait")
+SLEEP_SCRIPT = """
+import time
+print("rea" + "dy", flush=True)
+for _ in range(6000):  # A signal that arrives just before a sleep does not shorten it.
+    time.sleep(0.1)
+"""
+# Avoid a shell, which can miss a signal while it is starting a process.
+SLEEP_COMMAND = ("python3", "-S", "-c", SLEEP_SCRIPT)
 
 
 class CliRunProcess(PythonProcess):

@@ -1,15 +1,30 @@
-"""A Sentinel on the virtual network, whose view of the primary is set by the test."""
+"""Sentinels on the virtual network, whose view of the primary is set by the test."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import Any, cast
 
 import hiredis
+import pytest
+from redis.asyncio import Redis
+from redis.asyncio.sentinel import Sentinel
 
+from aiodlock import LockClient
 from tests.support.internals import pack_args
+from tests.support.redis import traffic
+from tests.support.redis.keys import counter_key
 from tests.support.servers.redis import HOST, SERVICE
 from tests.support.virtual.loop import VirtualLoop
+from tests.support.virtual.redis import VirtualServer
+
+FAILOVER_TIMEOUT_S = 2.0
+"""The documented limit for accepting a reply from a replaced primary."""
+CONFLICT = "the Sentinels name different primaries"
+
+AcquireFunction = Callable[[str], Awaitable[object]]
 
 
 class VirtualSentinel:
@@ -70,3 +85,46 @@ class _SentinelConnection(asyncio.Protocol):
         replies = b"".join(map(self._sentinel.respond, iter(self._requests.gets, False)))
         loop = asyncio.get_running_loop()
         loop.call_later(self._sentinel.delay_s, self._transport.write, replies)
+
+
+class SentinelDeployment:
+    """Three Sentinels and two servers without replication, so a key shows who granted it."""
+
+    def __init__(self, loop: VirtualLoop, stack: AsyncExitStack) -> None:
+        self.loop = loop
+        self.stack = stack
+        self.old, self.new = VirtualServer(loop), VirtualServer(loop)
+        self.sentinels = [VirtualSentinel(loop, self.old.port) for _ in range(3)]
+
+    def redis(self, kind: type[Sentinel] = Sentinel, **options: Any) -> Redis:
+        addresses = [(HOST, sentinel.port) for sentinel in self.sentinels]
+        manager = kind(addresses, sentinel_kwargs={"protocol": 2}, **options)
+        redis = manager.master_for(SERVICE)
+        for client in (*manager.sentinels, redis):
+            self.stack.push_async_callback(client.aclose)
+        return cast(Redis, redis)
+
+    async def locks(self, **options: Any) -> LockClient:
+        return await self.stack.enter_async_context(LockClient(self.redis(**options)))
+
+    def announce(self, *indexes: int) -> None:
+        """Make the given Sentinels, or all of them, name the new primary."""
+        for index in indexes or range(3):
+            self.sentinels[index].primary_port = self.new.port
+            self.sentinels[index].epoch = 1
+
+
+async def has_granted(server: VirtualServer, name: str) -> bool:
+    async with Redis.from_url(server.url) as redis:
+        return bool(await redis.keys(f"*{name}*") or await redis.exists(counter_key(name)))
+
+
+def name_primaries(deployment: SentinelDeployment, *servers: VirtualServer) -> None:
+    """Make each Sentinel name one of `servers`, without changing its epoch."""
+    for sentinel, server in zip(deployment.sentinels, servers, strict=True):
+        sentinel.primary_port = server.port
+        sentinel.run_id = f"run-{server.port}"
+
+
+def conflict_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [line for line in traffic.logged_warnings(caplog) if "Locks are at risk" in line]

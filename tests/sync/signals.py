@@ -1,0 +1,10 @@
+"""Interrupt the blocking client with a signal."""
+
+from __future__ import annotations
+
+import signal
+import threading
+
+
+def press_ctrl_c() -> None:
+    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
