@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -286,6 +287,67 @@ async def test_paused_django_refund_does_not_overwrite_a_later_charge(
         "-m", "django", "test", "test_pause", "--settings", "test_settings", cwd=tmp_path
     )
     assert any(line.startswith("Ran 1 test ") for line in lines)
+
+
+# Each view sends its ticket to a worker, which starts at once and has its own database connection.
+DJANGO_HAND_OVER_TEST = """
+from concurrent.futures import ThreadPoolExecutor
+
+from django.db import connection
+from django.test import TransactionTestCase
+from shop import views
+
+def read_is_paid(ticket):
+    try:
+        with views.locks.adopt(ticket):
+            return views.Invoice.objects.get().is_paid
+    finally:
+        connection.close()
+
+class HandOverTests(TransactionTestCase):
+    def check_view(self, view, is_paid):
+        invoice = views.Invoice.objects.create(is_paid=not is_paid)
+        worker = self.enterContext(ThreadPoolExecutor(1))
+        seen = []
+
+        def send_ticket(ticket):
+            seen.append(worker.submit(read_is_paid, ticket).result())
+
+        views.send_ticket = send_ticket
+        self.assertEqual(view(None, invoice.pk).status_code, 200)
+        self.assertEqual(seen, [is_paid])
+        self.assertFalse(views.locks.lock(f"invoice:{invoice.pk}").inspect().held)
+
+    def test_charge(self):
+        self.check_view(views.charge, is_paid=True)
+
+    def test_refund(self):
+        self.check_view(views.refund, is_paid=False)
+"""
+
+
+def append_to_lock_blocks(path: Path, statement: str) -> None:
+    """Make `statement` the last one in each `with locks.lock(...)` block of a file."""
+    module = ast.parse(path.read_text())
+    for node in ast.walk(module):
+        if isinstance(node, ast.With) and ast.unparse(node).startswith("with locks.lock("):
+            node.body += ast.parse(statement).body
+    path.write_text(ast.unparse(module))
+
+
+async def test_worker_sees_the_write_of_a_django_view_that_hands_over_at_the_end_of_its_block(
+    postgres: LockServer, tmp_path: Path
+) -> None:
+    files = {**DJANGO_FILES, "test_hand_over.py": DJANGO_HAND_OVER_TEST}
+    write_project("django.md", tmp_path, files)
+    use_postgres(tmp_path, postgres)
+    replace_in_file(tmp_path / "shop/locks.py", "wait_timeout=5", "wait_timeout=30")
+    replace_in_file(tmp_path / "shop/views.py", "wait_timeout=1", "wait_timeout=30")
+    append_to_lock_blocks(tmp_path / "shop/views.py", "send_ticket(lease.hand_over(within=600))")
+    lines = await check_output(
+        "-m", "django", "test", "test_hand_over", "--settings", "test_settings", cwd=tmp_path
+    )
+    assert any(line.startswith("Ran 2 tests ") for line in lines)
 
 
 DJANGO_DECORATOR_TEST = """

@@ -13,7 +13,41 @@ from pydantic import BaseModel, Field
 from aiodlock import LeaseLostError, LockClient
 from tests.conftest import MakeClient
 from tests.support.polling import wait_for_cancellation
-from tests.support.processes.base import extract_code_blocks, run_async_block
+from tests.support.processes.base import ROOT, extract_code_blocks, run_async_block, run_source
+from tests.support.proxy import ChaosProxy
+
+
+def read_recommended_result_ttl() -> float:
+    page = (ROOT / "docs/primitives/once.md").read_text()
+    (seconds,) = re.findall(r"keep `result_ttl` \[at ([\d.]+) s or more\]", " ".join(page.split()))
+    return float(seconds)
+
+
+# The runs end at different points between two polls, which are up to 2 s apart after a long wait.
+@pytest.mark.parametrize("duration_s", [3, 10, 10.5, 11, 11.5])
+async def test_waiter_without_a_notification_gets_the_result_with_the_recommended_result_ttl(
+    make_client: MakeClient, proxy: ChaosProxy, duration_s: float
+) -> None:
+    source, *_ = extract_code_blocks("primitives/once.md", "# Singleflight and idempotency")
+    definition = source[source.index("@locks.once") : source.index("\nprint(")]
+    for old, new in (
+        ("result_ttl=60", f"result_ttl={read_recommended_result_ttl()}"),
+        ("sleep(0.1)", f"sleep({duration_s})"),
+    ):
+        assert old in definition
+        definition = definition.replace(old, new)
+    runs: list[str] = []
+    notifications = proxy.drop_messages()
+
+    async def call_from_new_client() -> Any:
+        locks = make_client(url=proxy.url)
+        example = run_source(definition, asyncio=asyncio, locks=locks, print=runs.append)
+        return await example["get_quote"]("ACME")
+
+    quotes = await asyncio.gather(call_from_new_client(), call_from_new_client())
+    assert runs == ["Fetching the quote"]
+    assert list(quotes) == [{"ACME": 17.5}] * 2
+    assert notifications.hits == 1
 
 
 async def test_example_discards_the_result_for_a_url(locks: LockClient) -> None:

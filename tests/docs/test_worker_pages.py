@@ -298,7 +298,7 @@ async def test_handed_over_celery_task_completes_after_its_process_is_killed(
     lease = await locks.lock("export:7").acquire()
     ticket = await lease.hand_over(within=600)
     async with PythonProcess(*CELERY_COMMAND, cwd=tmp_path, env={"LOCK_URL": server.url}) as worker:
-        await call_celery_tasks(tmp_path, f"export.delay(7, 1, {ticket!r})")
+        await call_celery_tasks(tmp_path, f"export.delay(7, 'f81d4fae', {ticket!r})")
         await worker.expect_line("'exported'")
     assert (tmp_path / "killed").exists()
 
