@@ -114,3 +114,29 @@ async def test_complete_response_commits_if_it_waits_for_http2_flow_control(
             assert (await process.expect_line("outcome of a")).endswith("background commit")
             async with locks.lock("a", wait_timeout=HANG_TIMEOUT_S):
                 pass
+
+
+@pytest.mark.parametrize("path", ["/generator", "/def-dependency", "/async-dependency"])
+async def test_disconnect_releases_its_own_permit_of_a_shared_semaphore(
+    server: LockServer, locks: LockClient, path: str
+) -> None:
+    slots = locks.semaphore("a", permits=3)
+    command = ("-m", "uvicorn", "tests.integrations.semaphore_worker:app", "--port", "0")
+    env = {"LOCK_SERVER": server.url}
+    async with PythonProcess(*command, env=env) as process, AsyncExitStack() as stack:
+        url = f"http://127.0.0.1:{await read_port(process)}"
+        client = httpx2.AsyncClient(base_url=url, timeout=HANG_TIMEOUT_S, trust_env=False)
+        await stack.enter_async_context(client)
+        streams = {}
+        for _ in range(slots.permits):
+            response = await stack.enter_async_context(client.stream("GET", path))
+            lines = response.aiter_lines()
+            streams[int(await anext(lines))] = response, lines
+        for token in list(streams):
+            response, _lines = streams.pop(token)
+            await response.aclose()
+            # Keep the freed permit, so that the next disconnect must free another one.
+            lease = await stack.enter_async_context(slots.acquire(wait_timeout=HANG_TIMEOUT_S))
+            held_tokens = {holder.fencing_token for holder in (await slots.inspect()).holders}
+            assert token not in held_tokens
+            assert held_tokens >= {lease.fencing_token, *streams}

@@ -7,11 +7,13 @@ import math
 import time
 from collections.abc import AsyncGenerator
 from typing import Any
+from unittest import mock
 
 import pytest
 from redis.asyncio import Redis
 
 from aiodlock import (
+    Election,
     Holder,
     Lease,
     LeaseLostError,
@@ -211,3 +213,10 @@ def test_invalid_arguments_are_rejected_at_construction(
 ) -> None:
     with pytest.raises(error):
         locks.election(name, **options)
+
+
+async def test_application_can_mock_an_election() -> None:
+    election = mock.create_autospec(Election, instance=True)
+    async with election as lease:
+        assert lease is election.__aenter__.return_value
+    election.__aexit__.assert_awaited_once()

@@ -184,6 +184,47 @@ print(lock.inspect().held)
 GEVENT_FIRST = "from gevent import monkey; monkey.patch_all()"
 
 
+@pytest.mark.parametrize("keeps_lease_in", ["attribute", "traceback"])
+@pytest.mark.parametrize("first", ["", GEVENT_FIRST], ids=["threads", "greenlets"])
+def test_lease_expires_once_only_a_finished_thread_refers_to_it(
+    server: LockServer, first: str, keeps_lease_in: str
+) -> None:
+    script = f"""
+import gc, logging, warnings
+logging.basicConfig(stream=sys.stdout)
+warnings.simplefilter("ignore", ResourceWarning)
+slots = locks.semaphore("a", permits=4, ttl=3)
+passed_on = []
+
+def work(passes_lease_on):
+    lease = slots.acquire()
+    worker = gevent.getcurrent() if {bool(first)} else threading.current_thread()
+    if passes_lease_on:
+        passed_on.append(lease)
+    try:
+        raise KeyError
+    except KeyError as error:
+        worker.kept = lease if {keeps_lease_in!r} == "attribute" else error
+
+for passes_lease_on in [True, False, False, False]:
+    if {bool(first)}:
+        import gevent
+        gevent.spawn(work, passes_lease_on).join()
+    else:
+        thread = threading.Thread(target=work, args=[passes_lease_on])
+        thread.start()
+        thread.join()
+        del thread
+time.sleep(0)  # gevent refers to the last greenlet until its hub has run.
+gc.collect()
+successors = [slots.acquire(wait_timeout=30) for _ in range(3)]
+print("still held:", passed_on[0].release())
+"""
+    *warnings, last_line = run(server, script, first=first).splitlines()
+    assert ["was discarded while held" in warning for warning in warnings] == [True] * 3
+    assert last_line == "still held: True"
+
+
 def test_background_thread_never_runs_a_log_handler_under_gevent(server: LockServer) -> None:
     """The handler's mutex is patched, and a native thread can wait for it forever."""
     script = """
