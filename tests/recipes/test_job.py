@@ -37,6 +37,7 @@ from tests.support.proxy import ChaosProxy
 from tests.support.recorder import RecordingObserver
 from tests.support.redis import traffic
 from tests.support.redis.keys import is_clean
+from tests.support.timing import approx_s
 
 FAST_RETRY = Backoff(initial=0.05, factor=1, maximum=0.05, jitter=0)
 
@@ -246,6 +247,26 @@ async def test_retry_delay_grows_but_is_capped_by_the_interval(
     await service.wait_for_runs(8, 20)
     expected = [0.1, 0.2, 0.3, 0.41, 0.2, 0.3, 0.1]
     assert service.gaps == pytest.approx(expected, abs=0.005)
+
+
+@pytest.mark.parametrize("every", [None, 3600], ids=["continuous", "periodic"])
+async def test_retry_delay_starts_over_after_a_run_that_outlasts_the_maximum(
+    locks: LockClient, service: JobService, every: float | None
+) -> None:
+    durations = [0, 0, 0, 59, 61, 0, 0]
+    failed_at = []
+
+    async def fail(lease: Lease) -> None:
+        await asyncio.sleep(durations[len(failed_at)])
+        failed_at.append(time.monotonic())
+        raise ValueError
+
+    service.body = fail
+    service.start(locks, every=every, retry=Backoff(initial=1, factor=2, maximum=60, jitter=0))
+    await asyncio.sleep(140)
+    retries = service.starts[1:]
+    delays = [start - failure for (start, _), failure in zip(retries, failed_at, strict=False)]
+    assert delays == [approx_s(delay) for delay in (1, 2, 4, 8, 1, 2)]
 
 
 async def test_run_exceeding_max_hold_is_cancelled_and_reported_as_failed(

@@ -7,7 +7,8 @@ import itertools
 import signal
 import sys
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from types import FrameType
 
@@ -73,6 +74,54 @@ def test_block_interrupted_at_every_step_leaves_the_lock_free(locks: LockClient,
         assert not lock.inspect().held, step
         step += 1
     assert step > 30
+
+
+def test_generator_interrupted_at_every_step_keeps_the_lease_of_an_outer_block(
+    locks: LockClient,
+) -> None:
+    lock = locks.read_lock("a")
+
+    def rows() -> Iterator[None]:
+        with lock:
+            yield
+
+    with lock as outer:
+        step = 0
+        while run_with_interruption(lambda: list(rows()), step):
+            held_tokens = [holder.fencing_token for holder in lock.inspect().holders]
+            assert held_tokens == [outer.fencing_token], step
+            assert outer.is_held, step
+            step += 1
+    assert step > 30
+    assert not lock.inspect().held
+
+
+def test_max_hold_frees_a_lock_whose_release_was_skipped(
+    server: LockServer, locks: LockClient
+) -> None:
+    """Like a Celery worker, the caller keeps the exception, whose traceback refers to the lease."""
+    max_hold_s = 1
+
+    def interrupt(frame: FrameType, event: str, _: object) -> None:
+        if (event, frame.f_code.co_name) == ("call", "__exit__"):
+            raise SoftTimeLimitError
+
+    def task() -> None:
+        with locks.lock("a", max_hold=max_hold_s):
+            gc.disable()  # See `run_with_interruption`.
+            sys.setprofile(interrupt)
+
+    started = time.monotonic()
+    try:
+        with pytest.raises(SoftTimeLimitError) as kept:
+            task()
+    finally:
+        sys.setprofile(None)
+        gc.enable()
+    with LockClient.from_url(server.url, request_timeout=HANG_TIMEOUT_S) as other:
+        assert other.lock("a").acquire(wait_timeout=HANG_TIMEOUT_S).release()
+    assert time.monotonic() - started >= 0.98 * max_hold_s  # Less the allowance for clock drift.
+    assert [entry.name for entry in kept.traceback[-2:]] == ["__exit__", "interrupt"]
 
 
 def test_acquire_interrupted_at_every_step_leaves_the_lock_free(locks: LockClient) -> None:
