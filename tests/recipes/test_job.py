@@ -254,7 +254,7 @@ async def test_retry_delay_starts_over_after_a_run_that_outlasts_the_maximum(
     locks: LockClient, service: JobService, every: float | None
 ) -> None:
     durations = [0, 0, 0, 59, 61, 0, 0]
-    failed_at = []
+    failed_at: list[float] = []
 
     async def fail(lease: Lease) -> None:
         await asyncio.sleep(durations[len(failed_at)])

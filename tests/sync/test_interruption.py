@@ -96,11 +96,12 @@ def test_generator_interrupted_at_every_step_keeps_the_lease_of_an_outer_block(
     assert not lock.inspect().held
 
 
+@pytest.mark.deep  # `max_hold` runs on the real clock.
 def test_max_hold_frees_a_lock_whose_release_was_skipped(
     server: LockServer, locks: LockClient
 ) -> None:
     """Like a Celery worker, the caller keeps the exception, whose traceback refers to the lease."""
-    max_hold_s = 1
+    max_hold_s = 3
 
     def interrupt(frame: FrameType, event: str, _: object) -> None:
         if (event, frame.f_code.co_name) == ("call", "__exit__"):

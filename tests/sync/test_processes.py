@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import gc
+import threading
+import weakref
+
 import pytest
 
 from aiodlock.sync import LockClient
 from aiodlock.testing import LockServer
+from tests.support.internals import _sync_client
+from tests.support.polling import HANG_TIMEOUT_S
 from tests.support.processes.base import run_script
 
 pytestmark = pytest.mark.deep
@@ -72,6 +78,46 @@ print(locks.lock("a").inspect().held)
 """
     assert run(server, script) == "True\n"
     assert not locks.lock("a").inspect().held
+
+
+def test_exit_releases_the_lease_of_a_collected_thread(
+    server: LockServer, locks: LockClient
+) -> None:
+    script = """
+import gc, weakref
+def work():
+    global lease
+    lease = locks.lock("a").acquire()
+thread = threading.Thread(target=work)
+thread.start()
+thread.join()
+thread_ref = weakref.ref(thread)
+del thread
+gc.collect()
+print(thread_ref(), lease.state)
+"""
+    assert run(server, script) == "None held\n"
+    assert not locks.lock("a").inspect().held
+
+
+def test_exit_handler_releases_the_lease_of_a_collected_thread(
+    server: LockServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The mutation suite needs this variant, because its bugs do not reach another process."""
+    monkeypatch.setattr(_sync_client, "_async_clients", weakref.WeakSet())  # Hide other clients.
+    with LockClient.from_url(server.url, request_timeout=HANG_TIMEOUT_S) as locks:
+        lock = locks.lock("a")
+        leases = []
+        thread = threading.Thread(target=lambda: leases.append(lock.acquire()))
+        thread.start()
+        thread.join()
+        thread_ref = weakref.ref(thread)
+        del thread
+        gc.collect()
+        assert thread_ref() is None
+        _sync_client._release_leases_at_exit()
+        assert leases[0].state == "released"
+        assert not lock.inspect().held
 
 
 def test_exit_does_not_wait_for_a_frozen_server(server: LockServer) -> None:
