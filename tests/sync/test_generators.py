@@ -5,8 +5,10 @@ from __future__ import annotations
 import _thread
 import asyncio
 import contextlib
+import functools
 import gc
 import logging
+import operator
 import signal
 import threading
 import weakref
@@ -131,9 +133,15 @@ def test_blocks_that_finished_generators_entered_stay_with_their_threads(
 def test_exit_needs_no_python_caller(lock: Lock) -> None:
     """An `atexit` handler has none either."""
     lease = lock.__enter__()
-    _thread.start_new_thread(lock.__exit__, (None, None, None))
-    assert lease.wait_lost(HANG_TIMEOUT_S) is None
+    # Wait for the exit, not for the lease, which ends before its release is sent. If the client
+    # closed in between, the release would fail, and log that in a later test.
+    has_exited = threading.Event()
+    exit_block = functools.partial(lock.__exit__, None, None, None)
+    steps: list[Callable[[], None]] = [exit_block, has_exited.set]
+    _thread.start_new_thread(list, (map(operator.call, steps),))  # These add no Python frame.
+    assert has_exited.wait(HANG_TIMEOUT_S)
     assert lease.state == "released"
+    assert not lock.inspect().held
 
 
 # A generator's frame keeps its variables, such as a cursor or another generator that holds a lock.
