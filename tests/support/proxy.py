@@ -65,6 +65,21 @@ class HeldRequest(FaultRule):
 _RuleT = TypeVar("_RuleT", bound=FaultRule)
 
 
+class _Link:
+    """One direction of the network. All connections share its bandwidth."""
+
+    def __init__(self) -> None:
+        self.bytes_per_s: float | None = None
+        self._free_at = 0.0
+
+    async def transmit(self, frame: bytes) -> None:
+        if self.bytes_per_s is None:
+            return
+        now = asyncio.get_running_loop().time()
+        self._free_at = max(self._free_at, now) + len(frame) / self.bytes_per_s
+        await asyncio.sleep(self._free_at - now)
+
+
 class ChaosProxy:
     """An async context manager that proxies `server_port`. Clients connect to `url`.
 
@@ -101,6 +116,8 @@ class ChaosProxy:
         self.request_holds: list[HeldRequest] = []
         self.message_drops: list[FaultRule] = []
         self.message_delays: list[FaultRule] = []
+        self.uplink = _Link()
+        self.downlink = _Link()
         self._connections: set[_RespConnection] = set()
 
     @property
@@ -159,6 +176,11 @@ class ChaosProxy:
         """Delay matching messages to subscribers. Later messages wait too."""
         return _add_fault(self.message_delays, FaultRule(matching, n, seconds))
 
+    def limit_bandwidth(self, mbit_per_s: float) -> None:
+        """Limit the traffic of all connections together, in each direction, until `heal`."""
+        for link in (self.uplink, self.downlink):
+            link.bytes_per_s = mbit_per_s * 1e6 / 8
+
     def black_hole(self) -> None:
         """Hold all traffic in both directions, on existing and new connections, until `heal`."""
         self.forwarding.clear()
@@ -180,13 +202,15 @@ class ChaosProxy:
             connection._client.write(frame)
 
     def heal(self, *, deliver: bool = True) -> None:
-        """End the black hole and remove all fault rules.
+        """End the black hole and the limit on bandwidth, and remove all fault rules.
 
         With `deliver=False`, discard the traffic that was held and reset all connections.
         """
         rules = (self.reply_drops, self.reply_delays, self.request_delays, self.request_holds)
         for faults in (*rules, self.message_drops, self.message_delays):
             faults.clear()
+        for link in (self.uplink, self.downlink):
+            link.bytes_per_s = None
         if not deliver:
             for connection in self._connections:
                 connection.drops_buffered = True
@@ -225,7 +249,7 @@ class _RespConnection:
     def __init__(self, proxy: ChaosProxy, client: asyncio.StreamWriter) -> None:
         self._proxy = proxy
         self._client = client
-        self._to_client = _DelayedWriter(self, client)
+        self._to_client = _DelayedWriter(self, client, proxy.downlink)
         self._task = asyncio.current_task()
         # One entry per outstanding reply: the rule that drops it, if any, and its delay in seconds.
         self._reply_faults: deque[tuple[FaultRule | None, float]] = deque()
@@ -245,7 +269,7 @@ class _RespConnection:
             return self.reset()
         try:
             async with asyncio.TaskGroup() as group:
-                to_server = _DelayedWriter(self, server)
+                to_server = _DelayedWriter(self, server, self._proxy.uplink)
                 group.create_task(self._forward_requests(from_client, to_server))
                 group.create_task(self._forward_replies(from_server, self._to_client))
                 group.create_task(to_server.run())
@@ -333,9 +357,12 @@ class _RawConnection(_RespConnection):
 
 
 class _DelayedWriter:
-    def __init__(self, connection: _RespConnection, writer: asyncio.StreamWriter) -> None:
+    def __init__(
+        self, connection: _RespConnection, writer: asyncio.StreamWriter, link: _Link
+    ) -> None:
         self._connection = connection
         self._writer = writer
+        self._link = link
         self._queue: asyncio.Queue[tuple[bytes | None, float]] = asyncio.Queue()
         self._now = asyncio.get_running_loop().time
         self.frame_count = 0
@@ -356,6 +383,8 @@ class _DelayedWriter:
             await self._connection._proxy.forwarding.wait()
             if frame is None:
                 break
+            if self._connection.is_open:  # The backlog of a closed connection delays no other.
+                await self._link.transmit(frame)
             if not self._connection.drops_buffered and not self._writer.is_closing():
                 self._writer.write(frame)
         self._writer.close()

@@ -73,7 +73,9 @@ class QuorumNode:
         self._retry_at = 0.0
         self._last_error: LockError | TransientError = TransientError("no reply yet")
         self._is_closing = False
-        self._cleanup = Cleanup(_MAX_RELEASE_RETRIES_IN_FLIGHT, lambda: self._is_closing)
+        self._cleanup = Cleanup(
+            _MAX_RELEASE_RETRIES_IN_FLIGHT, request_timeout, lambda: self._is_closing
+        )
 
     @property
     def should_skip(self) -> bool:

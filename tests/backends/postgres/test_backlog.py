@@ -1,0 +1,132 @@
+"""Large results and locked rows must not hold up a PostgreSQL client's other requests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from aiodlock import LockClient, ServerUnreachableError
+from tests.backends.postgres.harness import PostgresHarness
+from tests.core.calls import cancel, start, use
+from tests.support.internals import RowLockedError, TransientError
+from tests.support.polling import wait_until
+
+RESULT = "x" * 900_000  # In Base64, one of these exceeds the limit on the size of a reply.
+CALLS = 10
+ROW_WAITERS = 100
+"""If these took turns, another retry would wait for at least 50 s."""
+
+
+def get_backend(locks: LockClient) -> Any:
+    return locks._get_or_create_runtime().backend
+
+
+def make_reader(locks: LockClient) -> Callable[[int], Awaitable[str]]:
+    @locks.once("result:{key}", result_ttl=600)
+    async def read(key: int) -> str:
+        return RESULT
+
+    return read
+
+
+async def cache_results(pg: PostgresHarness) -> None:
+    read = make_reader(await pg.new_client(request_timeout=30))
+    for key in range(CALLS):
+        await read(key)
+
+
+def record_batch_sizes(locks: LockClient) -> list[int]:
+    """Return a list that collects the number of calls in each of the client's requests."""
+    sizes: list[int] = []
+    batcher = get_backend(locks)._batcher
+    execute_rows = batcher._execute_rows
+
+    async def record(rows: list[object], **options: Any) -> Any:
+        sizes.append(len(rows))
+        return await execute_rows(rows, **options)
+
+    batcher._execute_rows = record
+    return sizes
+
+
+class RequestFaults:
+    """Wraps a backend's `acquire` or `release`. The first request for the lock "other" times out.
+
+    Attributes:
+        skipped: The owner tokens whose requests have failed because of a locked row.
+    """
+
+    def __init__(self, locks: LockClient, method: str) -> None:
+        self.skipped: set[str] = set()
+        self.has_timed_out = False
+        self._send = getattr(get_backend(locks), method)
+        setattr(get_backend(locks), method, self.send)
+
+    async def send(self, acquisition: Any, *, timeout: float, **options: Any) -> Any:
+        if acquisition.name == "other" and not self.has_timed_out:
+            self.has_timed_out = True
+            await asyncio.sleep(timeout)
+            raise TransientError("request timed out")
+        try:
+            return await self._send(acquisition, timeout=timeout, **options)
+        except RowLockedError:
+            self.skipped.add(acquisition.token)
+            raise
+
+
+async def test_batch_of_large_results_is_split_but_callers_of_one_name_share_a_batch(
+    pg: PostgresHarness,
+) -> None:
+    await cache_results(pg)
+    locks = await pg.new_client(request_timeout=30)
+    read = make_reader(locks)
+    await read(0)
+    sizes = record_batch_sizes(locks)
+    assert await asyncio.gather(*map(read, range(CALLS))) == [RESULT] * CALLS
+    assert (sum(sizes), max(sizes)) == (CALLS, 2)
+
+    sizes.clear()
+    assert await asyncio.gather(*(read(0) for _ in range(CALLS))) == [RESULT] * CALLS
+    assert max(sizes) >= CALLS - 1  # The first call can start a request by itself.
+
+
+async def test_batch_is_split_after_a_failure_even_if_no_result_has_arrived_yet(
+    pg: PostgresHarness,
+) -> None:
+    await cache_results(pg)
+    locks, network = await pg.new_proxied_client(request_timeout=30)
+    await use(locks.lock("connect"))
+    sizes = record_batch_sizes(locks)
+    network.drop_replies("acquire")
+    read = make_reader(locks)
+    assert await asyncio.gather(*map(read, range(CALLS))) == [RESULT] * CALLS
+    assert max(sizes[1:]) == 2
+
+
+async def test_waiters_and_releases_of_a_locked_row_hold_up_no_other_retries(
+    pg: PostgresHarness,
+) -> None:
+    locks = await pg.new_client(ttl=600, request_timeout=2)
+    await use(locks.lock("stuck"))
+    acquires = RequestFaults(locks, "acquire")
+    releases = RequestFaults(locks, "release")
+    connection = await pg.connect()
+    async with connection.transaction():
+        await connection.execute("SELECT FROM aiodlock_lease FOR UPDATE")
+        waiters = await start(use(locks.lock("stuck")) for _ in range(ROW_WAITERS))
+        await wait_until(lambda: len(acquires.skipped) == ROW_WAITERS)
+        lease = await locks.lock("other").acquire(wait_timeout=20)
+        assert acquires.has_timed_out
+
+        await cancel(waiters)
+        await wait_until(lambda: len(releases.skipped) == ROW_WAITERS)
+        with pytest.raises(ServerUnreachableError):
+            await lease.release()
+
+        async def is_released() -> bool:
+            return await pg.get_value("other") is None
+
+        await wait_until(is_released, timeout_s=15)
