@@ -36,6 +36,7 @@ class ReleaseSpy:
         self.names: list[str] = []
         self.in_flight = self.max_in_flight = 0
         self.delay_s = 0.0
+        self.success_delay_s = 0.0
         self.errors: dict[str, Exception] = {}
         self._release, backend.release = backend.release, self.release
 
@@ -48,6 +49,7 @@ class ReleaseSpy:
             if error := self.errors.get(acquisition.name):
                 await asyncio.sleep(0.01)
                 raise error
+            await asyncio.sleep(self.success_delay_s)
             return await self._release(acquisition, **options)
         finally:
             self.in_flight -= 1
@@ -103,6 +105,20 @@ async def test_failed_release_is_retried_once_per_second_however_often_it_is_cal
     await asyncio.sleep(10)
     assert len(spy.names) == 6
     assert client._get_or_create_runtime().list_controllers() == []
+
+
+async def test_release_that_keeps_failing_does_not_hold_up_the_retries_of_others(
+    client: LockClient, spy: ReleaseSpy, redis: Redis
+) -> None:
+    leases = await acquire_many(client, 20)
+    spy.errors = {lease.name: TransientError("request timed out") for lease in leases}
+    for lease in leases:
+        with pytest.raises(ServerUnreachableError):
+            await lease.release()
+    spy.errors = {"0": TransientError("this key is being moved")}
+    spy.success_delay_s = 0.02
+    await asyncio.sleep(3)
+    assert await leftover_keys(redis) == ["aiodlock:{0}"]
 
 
 async def test_close_makes_a_last_attempt_for_a_failed_release(

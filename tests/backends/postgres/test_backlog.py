@@ -39,13 +39,13 @@ async def cache_results(pg: PostgresHarness) -> None:
 
 
 def record_batch_sizes(locks: LockClient) -> list[int]:
-    """Return a list that collects the number of calls in each of the client's requests."""
+    """Return a list that collects the number of acquire calls in each of the client's batches."""
     sizes: list[int] = []
     batcher = get_backend(locks)._batcher
     execute_rows = batcher._execute_rows
 
-    async def record(rows: list[object], **options: Any) -> Any:
-        sizes.append(len(rows))
+    async def record(rows: list[list[str]], **options: Any) -> Any:
+        sizes.append(sum(operation == "acquire" for operation, *_ in rows))
         return await execute_rows(rows, **options)
 
     batcher._execute_rows = record
@@ -99,11 +99,14 @@ async def test_batch_is_split_after_a_failure_even_if_no_result_has_arrived_yet(
     await cache_results(pg)
     locks, network = await pg.new_proxied_client(request_timeout=30)
     await use(locks.lock("connect"))
-    sizes = record_batch_sizes(locks)
-    network.drop_replies("acquire")
+    count_drops = network.drop_replies("acquire")
     read = make_reader(locks)
+    failing = await start([read(0)], 0)
+    await wait_until(count_drops)
+    await cancel(failing)
+    sizes = record_batch_sizes(locks)
     assert await asyncio.gather(*map(read, range(CALLS))) == [RESULT] * CALLS
-    assert max(sizes[1:]) == 2
+    assert max(sizes) == 2
 
 
 async def test_waiters_and_releases_of_a_locked_row_hold_up_no_other_retries(
