@@ -39,13 +39,13 @@ async def cache_results(pg: PostgresHarness) -> None:
 
 
 def record_batch_sizes(locks: LockClient) -> list[int]:
-    """Return a list that collects the number of acquire calls in each of the client's batches."""
+    """Return a list that collects the number of `once()` calls in each of the client's batches."""
     sizes: list[int] = []
     batcher = get_backend(locks)._batcher
     execute_rows = batcher._execute_rows
 
     async def record(rows: list[list[str]], **options: Any) -> Any:
-        sizes.append(sum(operation == "acquire" for operation, *_ in rows))
+        sizes.append(sum(payload == "result" for *_, payload in rows))
         return await execute_rows(rows, **options)
 
     batcher._execute_rows = record
@@ -105,8 +105,9 @@ async def test_batch_is_split_after_a_failure_even_if_no_result_has_arrived_yet(
     await wait_until(count_drops)
     await cancel(failing)
     sizes = record_batch_sizes(locks)
-    assert await asyncio.gather(*map(read, range(CALLS))) == [RESULT] * CALLS
-    assert max(sizes) == 2
+    # The first call can start a request by itself, whose reply must not reveal the size.
+    _, *results = await asyncio.gather(use(locks.lock("first")), *map(read, range(CALLS)))
+    assert (results, max(sizes)) == ([RESULT] * CALLS, 2)
 
 
 async def test_waiters_and_releases_of_a_locked_row_hold_up_no_other_retries(
