@@ -85,6 +85,7 @@ def test_generator_interrupted_at_every_step_keeps_the_lease_of_an_outer_block(
         with lock:
             yield
 
+    list(rows())  # Cache the release script, so that an interrupted release needs one request.
     with lock as outer:
         step = 0
         while run_with_interruption(lambda: list(rows()), step):

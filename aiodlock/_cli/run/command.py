@@ -48,9 +48,10 @@ environment:
 
 signals:
   COMMAND runs in its own process group. Signals sent to aiodlock are forwarded
-  to COMMAND. If aiodlock is still waiting for the lock, a signal cancels the
-  wait instead. If the lease is lost, the process group receives SIGTERM and
-  then SIGKILL. If aiodlock is killed, the process group is killed too.
+  to that group, but SIGUSR1, SIGUSR2 and SIGALRM go only to COMMAND. If
+  aiodlock is still waiting for the lock, a signal cancels the wait instead.
+  If the lease is lost, the process group receives SIGTERM and then SIGKILL.
+  If aiodlock is killed, the process group is killed too.
   If a signal interrupts COMMAND, the lock is kept for up to 20 s while the
   programs that COMMAND started exit. The process group is then killed.
 

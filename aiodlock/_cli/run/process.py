@@ -56,8 +56,8 @@ async def spawn_child(
 
     The command is killed if it is still running when the `async with` block exits, or if this
     process dies. The block does not exit until the command has ended. Signals that `signal_handler`
-    receives are forwarded to the command. If the command is suspended, it is resumed only if
-    `can_resume()` returns True.
+    receives are forwarded to the command or its process group. If the command is suspended, it is
+    resumed only if `can_resume()` returns True.
 
     Raises:
         CommandError: The command could not be started.
