@@ -21,7 +21,12 @@ from aiodlock import (
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.holders import warm_up
-from tests.support.internals import AcquireLimits, RedisBackend, TransientError, _cleanup
+from tests.support.internals import (
+    AcquireLimits,
+    RedisBackend,
+    TransientError,
+    _cleanup,
+)
 from tests.support.redis.keys import is_clean, leftover_keys
 from tests.support.redis.traffic import logged_warnings
 from tests.support.timing import approx_s
@@ -36,7 +41,6 @@ class ReleaseSpy:
         self.names: list[str] = []
         self.in_flight = self.max_in_flight = 0
         self.delay_s = 0.0
-        self.success_delay_s = 0.0
         self.errors: dict[str, Exception] = {}
         self._release, backend.release = backend.release, self.release
 
@@ -49,7 +53,6 @@ class ReleaseSpy:
             if error := self.errors.get(acquisition.name):
                 await asyncio.sleep(0.01)
                 raise error
-            await asyncio.sleep(self.success_delay_s)
             return await self._release(acquisition, **options)
         finally:
             self.in_flight -= 1
@@ -107,18 +110,40 @@ async def test_failed_release_is_retried_once_per_second_however_often_it_is_cal
     assert client._get_or_create_runtime().list_controllers() == []
 
 
-async def test_release_that_keeps_failing_does_not_hold_up_the_retries_of_others(
-    client: LockClient, spy: ReleaseSpy, redis: Redis
+async def fail_release_once(client: LockClient, spy: ReleaseSpy, name: str) -> None:
+    lease = await client.lock(name).acquire()
+    spy.errors[name] = TransientError("request timed out")
+    with pytest.raises(ServerUnreachableError):
+        await lease.release()
+    del spy.errors[name]
+
+
+async def test_releases_that_fail_quickly_do_not_hold_up_the_retry_of_another(
+    client: LockClient, spy: ReleaseSpy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A sharding proxy can return errors for some keys. Two at a time, these would take 4 s."""
+    monkeypatch.setattr(client._get_or_create_runtime().get_cleanup(""), "_max_in_flight", 100)
     leases = await acquire_many(client, 20)
-    spy.errors = {lease.name: TransientError("request timed out") for lease in leases}
-    for lease in leases:
-        with pytest.raises(ServerUnreachableError):
-            await lease.release()
-    spy.errors = {"0": TransientError("this key is being moved")}
-    spy.success_delay_s = 0.02
-    await asyncio.sleep(3)
-    assert await leftover_keys(redis) == ["aiodlock:{0}"]
+    spy.delay_s = 0.4
+    spy.errors = {lease.name: TransientError("upstream failure") for lease in leases}
+    await asyncio.gather(*(lease.release() for lease in leases), return_exceptions=True)
+    await asyncio.sleep(10)
+    await fail_release_once(client, spy, "a")
+    await asyncio.sleep(1.6)
+    assert not (await client.lock("a").inspect()).held
+
+
+async def test_denied_releases_leave_room_for_the_retry_of_another(
+    client: LockClient, spy: ReleaseSpy
+) -> None:
+    leases = await acquire_many(client, 3 * MAX_IN_FLIGHT)
+    spy.delay_s = 2
+    spy.errors = {lease.name: PermissionDeniedError("denied") for lease in leases}
+    await asyncio.gather(*(lease.release() for lease in leases), return_exceptions=True)
+    await asyncio.sleep(5)
+    await fail_release_once(client, spy, "a")
+    await asyncio.sleep(5.5)
+    assert not (await client.lock("a").inspect()).held
 
 
 async def test_close_makes_a_last_attempt_for_a_failed_release(
