@@ -22,10 +22,12 @@ from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.holders import warm_up
 from tests.support.internals import (
+    MIN_RETRIES,
     AcquireLimits,
     RedisBackend,
     TransientError,
     _cleanup,
+    get_controller,
 )
 from tests.support.redis.keys import is_clean, leftover_keys
 from tests.support.redis.traffic import logged_warnings
@@ -110,6 +112,20 @@ async def test_failed_release_is_retried_once_per_second_however_often_it_is_cal
     assert client._get_or_create_runtime().list_controllers() == []
 
 
+async def test_releases_that_were_queued_behind_a_timeout_take_turns_too(
+    client: LockClient, spy: ReleaseSpy
+) -> None:
+    leases = await acquire_many(client, 20)
+    spy.delay_s = 2
+    spy.errors = {lease.name: TransientError("request timed out") for lease in leases}
+    for lease in leases:
+        get_controller(lease).release_in_background()
+    await asyncio.sleep(2.5)
+    spy.max_in_flight = 0
+    await asyncio.sleep(10)
+    assert spy.max_in_flight == MIN_RETRIES < MAX_IN_FLIGHT
+
+
 async def fail_release_once(client: LockClient, spy: ReleaseSpy, name: str) -> None:
     lease = await client.lock(name).acquire()
     spy.errors[name] = TransientError("request timed out")
@@ -127,7 +143,7 @@ async def test_releases_that_fail_quickly_do_not_hold_up_the_retry_of_another(
     spy.delay_s = 0.4
     spy.errors = {lease.name: TransientError("upstream failure") for lease in leases}
     await asyncio.gather(*(lease.release() for lease in leases), return_exceptions=True)
-    await asyncio.sleep(10)
+    await asyncio.sleep(30)  # Each of them needs one turn to show that it fails quickly.
     await fail_release_once(client, spy, "a")
     await asyncio.sleep(1.6)
     assert not (await client.lock("a").inspect()).held

@@ -195,7 +195,7 @@ class ChildProcess:
             return self._spawn([_SHELL, script, *command[1:]], environment)
 
     def handle_signal(self, signum: Signals) -> None:
-        """Handle a signal that this process received, usually by forwarding it to the command."""
+        """Handle a signal that this process received, usually by forwarding it."""
         if self._is_wait_reported:
             # An earlier signal may be a copy of the one that interrupted the command, because
             # wrappers such as `timeout` signal both their child and its process group.
