@@ -10,21 +10,10 @@ import pytest
 
 from aiodlock import Backoff, Lease, LockClient, LockTimeoutError, ServerUnreachableError
 from tests.backends.etcd.harness import b64, diagnose_finding_ids
-from tests.support.dns import fake_dns, route_by_address
+from tests.support.dns import fake_dns
 from tests.support.internals import DiagnosticsConfig, run_diagnostics
 from tests.support.timing import approx_s
-from tests.support.virtual.etcd import FakeEtcd, connect_without_sockets
-
-IPS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
-
-
-@pytest.fixture
-async def fake(monkeypatch: pytest.MonkeyPatch) -> FakeEtcd:
-    cluster = FakeEtcd()
-    fake_dns(monkeypatch, {"all": IPS})
-    route_by_address(monkeypatch, {ip: cluster.members[i].accept for i, ip in enumerate(IPS)})
-    connect_without_sockets(monkeypatch)
-    return cluster
+from tests.support.virtual.etcd import IPS, FakeEtcd
 
 
 def create_client(hosts: str = IPS[0], **options: Any) -> LockClient:

@@ -13,6 +13,8 @@ from typing import Any
 
 import pytest
 
+IPS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
+
 
 def connect_without_sockets(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make aiohttp connect by address, because the virtual loop cannot use a real socket."""
@@ -47,13 +49,14 @@ class HttpServerProtocol(asyncio.Protocol):
 
 
 class FakeEtcd:
-    """Keys and leases, shared by three members at 10.0.0.1 to 10.0.0.3."""
+    """Keys and leases, shared by three members whose addresses are `IPS`."""
 
     def __init__(self) -> None:
         self.members = [FakeMember(self) for _ in range(3)]
         self.keys: dict[str, Any] = {}
         self.leases: dict[str, tuple[int, float]] = {}  # The TTL, and when it was last reset.
         self._ids = itertools.count(1)
+        self._token_numbers = itertools.count(1)
         self._revision = self._term = 1
 
     def elect_leader(self) -> None:
@@ -89,7 +92,7 @@ class FakeEtcd:
         return {**response, "header": {"revision": self._revision, **term}}
 
     def _authenticate(self, body: Any) -> Any:
-        return {"token": "token"}
+        return {"token": f"token-{next(self._token_numbers)}"}
 
     def _watch(self, body: Any) -> Any:
         return {"canceled": True}
