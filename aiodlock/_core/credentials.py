@@ -1,4 +1,4 @@
-"""Credentials that are fetched for each login, so that they can change while a client runs."""
+"""Credentials that are fetched for each attempt to log in, so that they can change at any time."""
 
 from __future__ import annotations
 

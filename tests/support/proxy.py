@@ -70,9 +70,11 @@ class _Link:
 
     def __init__(self) -> None:
         self.bytes_per_s: float | None = None
+        self.sent_bytes = 0
         self._free_at = 0.0
 
     async def transmit(self, frame: bytes) -> None:
+        self.sent_bytes += len(frame)
         if self.bytes_per_s is None:
             return
         now = asyncio.get_running_loop().time()

@@ -38,18 +38,20 @@ async def cache_results(pg: PostgresHarness) -> None:
         await read(key)
 
 
-def record_batch_sizes(locks: LockClient) -> list[int]:
-    """Return a list that collects the number of `once()` calls in each of the client's batches."""
-    sizes: list[int] = []
+def record_batches(locks: LockClient) -> list[str]:
+    """Return a list that collects the keys of the `once()` calls in each batch, such as "001"."""
+    batches: list[str] = []
     batcher = get_backend(locks)._batcher
     execute_rows = batcher._execute_rows
 
     async def record(rows: list[list[str]], **options: Any) -> Any:
-        sizes.append(sum(payload == "result" for *_, payload in rows))
+        names = [name for _, name, *_, payload in rows if payload == "result"]
+        if names:
+            batches.append("".join(name.removesuffix("}")[-1] for name in names))
         return await execute_rows(rows, **options)
 
     batcher._execute_rows = record
-    return sizes
+    return batches
 
 
 class RequestFaults:
@@ -84,13 +86,31 @@ async def test_batch_of_large_results_is_split_but_callers_of_one_name_share_a_b
     locks = await pg.new_client(request_timeout=30)
     read = make_reader(locks)
     await read(0)
-    sizes = record_batch_sizes(locks)
+    batches = record_batches(locks)
     assert await asyncio.gather(*map(read, range(CALLS))) == [RESULT] * CALLS
+    sizes = list(map(len, batches))
     assert (sum(sizes), max(sizes)) == (CALLS, 2)
 
-    sizes.clear()
+    batches.clear()
     assert await asyncio.gather(*(read(0) for _ in range(CALLS))) == [RESULT] * CALLS
-    assert max(sizes) >= CALLS - 1  # The first call can start a request by itself.
+    assert len(batches[-1]) >= CALLS - 1  # The first call can start a request by itself.
+
+
+async def test_callers_of_three_large_results_share_replies_and_deferred_calls_go_next(
+    pg: PostgresHarness,
+) -> None:
+    await cache_results(pg)
+    # Unlike waiters, single attempts are all sent at once.
+    locks = await pg.new_client(request_timeout=30, wait_timeout=0)
+    read = make_reader(locks)
+    await read(0)
+    batches = record_batches(locks)
+    # The first batch defers the callers of 2, and fills up before it reaches those of 3 and 4.
+    keys = [0, 1, 2] * 3 + [0] * 100 + [3, 4]
+    # The first call can start a request by itself, so it must not be one of those.
+    _, *results = await asyncio.gather(use(locks.lock("first")), *map(read, keys))
+    assert results == [RESULT] * len(keys)
+    assert [batch.lstrip("0") for batch in batches] == ["111", "222", "34"]
 
 
 async def test_batch_is_split_after_a_failure_even_if_no_result_has_arrived_yet(
@@ -104,10 +124,10 @@ async def test_batch_is_split_after_a_failure_even_if_no_result_has_arrived_yet(
     failing = await start([read(0)], 0)
     await wait_until(count_drops)
     await cancel(failing)
-    sizes = record_batch_sizes(locks)
+    batches = record_batches(locks)
     # The first call can start a request by itself, whose reply must not reveal the size.
     _, *results = await asyncio.gather(use(locks.lock("first")), *map(read, range(CALLS)))
-    assert (results, max(sizes)) == ([RESULT] * CALLS, 2)
+    assert (results, max(map(len, batches))) == ([RESULT] * CALLS, 2)
 
 
 async def test_waiters_and_releases_of_a_locked_row_hold_up_no_other_retries(

@@ -257,3 +257,22 @@ async def test_extensions_leave_a_closed_spare_connection_after_a_request_succee
         connections = network.proxy.connections
         await lease.extend()
         assert network.proxy.connections == connections
+
+
+async def test_connection_that_opened_in_the_background_serves_a_call_after_idling(
+    pg: PostgresHarness,
+) -> None:
+    """If it were left in a transaction, its statement timeout would fail the next request."""
+    locks, network = await pg.new_proxied_client(request_timeout=2)
+    network.black_hole()
+    with pytest.raises(ServerUnreachableError):
+        await locks.lock("a").try_acquire()
+    network.heal()
+    backend: Any = locks._get_or_create_runtime().backend
+    await wait_until(lambda: backend._batcher.is_connected)
+    pid = backend._batcher._connection.get_server_pid()
+    query = "SELECT state FROM pg_stat_activity WHERE pid = $1"
+    await asyncio.sleep(2.5)
+    assert await pg.admin.fetchval(query, pid) == "idle"
+    async with locks.lock("a", wait_timeout=0):
+        assert backend._batcher._connection.get_server_pid() == pid

@@ -250,9 +250,11 @@ class Adopt(Acquire):
 
 @dataclass(frozen=True)
 class RunOnce(Acquire):
+    omits_result: bool = False
+
     def call(self, harness: DifferentialHarness) -> ScriptCall:
         _, keys, args = super().call(harness)
-        return "run_once", [*keys, self.key("result")], args
+        return "run_once", [*keys, self.key("result")], [*args, b"%d" % self.omits_result]
 
 
 @dataclass(frozen=True)
@@ -261,10 +263,12 @@ class StoreResult(ScriptStep):
 
     token: str
     result_ttl_ms: int = 10_000
+    size: int = 0  # The result is padded to this many bytes.
 
     def call(self, harness: DifferentialHarness) -> ScriptCall:
         value = self.value_of(harness, self.token)
-        args = [value, f"7/of {self.token}".encode(), b"%d" % self.result_ttl_ms, CHANNEL_PREFIX]
+        result = f"7/of {self.token}".encode().ljust(self.size, b".")
+        args = [value, result, b"%d" % self.result_ttl_ms, CHANNEL_PREFIX]
         return "store_result", [self.key("lock"), self.key("queue"), self.key("result")], args
 
 
@@ -769,6 +773,7 @@ name_indexes = st.sampled_from([0, 0, 0, 1])
 owner_tokens = st.sampled_from(TOKENS)
 key_types = st.sampled_from(KEY_TYPES)
 lock_ttls_ms = st.sampled_from([30_000, 10_000, 150])
+result_sizes = st.sampled_from([0, 1000, 1001])
 member_offsets_ms = st.sampled_from([-1_000, 0, 3_000, 3_600_000, None])
 key_ttls_ms = st.sampled_from([None, 10_000, 150])
 LOCK_VALUES: Final = [
@@ -846,8 +851,8 @@ steps = weighted(
     ),
     (3, st.builds(HandOver, name_indexes, owner_tokens, lock_ttls_ms)),
     (3, st.builds(Adopt, name_indexes, owner_tokens, lock_ttls_ms)),
-    (3, st.builds(RunOnce, name_indexes, owner_tokens, lock_ttls_ms)),
-    (3, st.builds(StoreResult, name_indexes, owner_tokens, lock_ttls_ms)),
+    (3, st.builds(RunOnce, name_indexes, owner_tokens, lock_ttls_ms, omits_result=st.booleans())),
+    (3, st.builds(StoreResult, name_indexes, owner_tokens, lock_ttls_ms, result_sizes)),
     (2, st.builds(BreakLock, name_indexes)),
     (2, st.builds(Discard, name_indexes, owner_tokens)),
     (1, st.builds(Inspect, name_indexes, st.booleans())),
