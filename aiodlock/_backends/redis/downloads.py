@@ -10,15 +10,12 @@ discarded before its call.
 
 from __future__ import annotations
 
-import asyncio
-from typing import Any, Final
+from typing import Any
 
 from ..._core import clock
+from ..pacing import ResultPacer
 from .commands import RESULT_FOUND, RESULT_OMITTED, Download, GetResultOrAcquireCall
 from .connection.executor import ScriptExecutor
-
-# Every caller decodes its own copy. Many copies at once would block the event loop for seconds.
-_MAX_BYTES_PER_ITERATION: Final = 1_000_000
 
 
 class ResultDownloader:
@@ -27,7 +24,7 @@ class ResultDownloader:
     def __init__(self, executor: ScriptExecutor) -> None:
         self._executor = executor
         self._downloads: dict[str, Download] = {}  # The latest one in progress, by lock name.
-        self._admitted_bytes = 0  # The total size of the copies that are about to be decoded.
+        self._pacer = ResultPacer()
 
     async def execute(self, call: GetResultOrAcquireCall, timeout: float) -> Any:
         """Like `ScriptExecutor.execute`. The reply is never `RESULT_OMITTED`."""
@@ -42,7 +39,7 @@ class ResultDownloader:
             # Read the result only once, because the reply to a hedged request can replace it.
             result = download.result
             if result.startswith(result_start):
-                await self._wait_for_turn(len(result))
+                await self._pacer.wait_for_turn(len(result))
                 return [RESULT_FOUND, result]
             # The download came too early for this result, has failed, or is still unanswered.
             download = self._find_newer_download(call.name, download)
@@ -62,17 +59,3 @@ class ResultDownloader:
         finally:
             if self._downloads.get(call.name) is download:
                 del self._downloads[call.name]
-
-    async def _wait_for_turn(self, size: int) -> None:
-        """Wait for an iteration of the event loop that has room to decode `size` more bytes.
-
-        Each iteration admits at least one caller, so the wait is limited by the number of requests
-        in flight. A semaphore would take two iterations per turn, which is slow on a busy loop.
-        """
-        while self._admitted_bytes >= _MAX_BYTES_PER_ITERATION:  # noqa: ASYNC110
-            await asyncio.sleep(0)
-        self._admitted_bytes += size
-        try:
-            await asyncio.sleep(0)
-        finally:
-            self._admitted_bytes -= size

@@ -11,6 +11,7 @@ import pytest
 from aiodlock import LockClient, ServerUnreachableError
 from tests.backends.postgres.harness import PostgresHarness
 from tests.core.calls import cancel, start, use
+from tests.support.decoding import CountingDecoder
 from tests.support.internals import RowLockedError, TransientError
 from tests.support.polling import wait_until
 
@@ -24,8 +25,8 @@ def get_backend(locks: LockClient) -> Any:
     return locks._get_or_create_runtime().backend
 
 
-def make_reader(locks: LockClient) -> Callable[[int], Awaitable[str]]:
-    @locks.once("result:{key}", result_ttl=600)
+def make_reader(locks: LockClient, **options: Any) -> Callable[[int], Awaitable[str]]:
+    @locks.once("result:{key}", result_ttl=600, **options)
     async def read(key: int) -> str:
         return RESULT
 
@@ -111,6 +112,17 @@ async def test_callers_of_three_large_results_share_replies_and_deferred_calls_g
     _, *results = await asyncio.gather(use(locks.lock("first")), *map(read, keys))
     assert results == [RESULT] * len(keys)
     assert [batch.lstrip("0") for batch in batches] == ["111", "222", "34"]
+
+
+async def test_callers_that_share_a_reply_take_turns_to_decode_it(
+    pg: PostgresHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    locks = await pg.new_client(request_timeout=30)
+    await make_reader(locks)(0)
+    loads = CountingDecoder(monkeypatch)
+    read = make_reader(locks, loads=loads)
+    assert await asyncio.gather(*(read(0) for _ in range(CALLS))) == [RESULT] * CALLS
+    assert max(loads.get_counts()) == 2
 
 
 async def test_batch_is_split_after_a_failure_even_if_no_result_has_arrived_yet(

@@ -8,7 +8,6 @@ import itertools
 import json
 import time
 import weakref
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -20,6 +19,7 @@ from tests.backends.redis.harness import cluster_harness
 from tests.conftest import MakeClient
 from tests.core.calls import cancel, start, timed
 from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
+from tests.support.decoding import CountingDecoder
 from tests.support.internals import _downloads, pack_args
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.grace import GRACE_S, end_grace_period
@@ -250,27 +250,12 @@ async def test_about_1_mb_of_shared_copies_is_decoded_in_each_iteration(
     names = "abcd"
     for name in names:
         await make_reader(locks, make_result(name))(name)
-    loop: Any = asyncio.get_running_loop()
-    run_iteration = loop._run_once
-    iteration = 0
-    copies_by_iteration: Counter[int] = Counter()
-
-    def count_iteration() -> None:
-        nonlocal iteration
-        iteration += 1
-        run_iteration()
-
-    def count_copy(text: str) -> Any:
-        copies_by_iteration[iteration] += 1
-        return json.loads(text)
-
-    monkeypatch.setattr(loop, "_run_once", count_iteration)
-    read = make_reader(client, loads=count_copy)
+    loads = CountingDecoder(monkeypatch)
+    read = make_reader(client, loads=loads)
     results = await asyncio.gather(*map(read, names * 21))
     assert results == [make_result(name) for name in names * 21]
     # The four downloads come first. The 80 shared copies then take 20 consecutive iterations.
-    last_iterations = range(max(copies_by_iteration) - 19, max(copies_by_iteration) + 1)
-    assert [copies_by_iteration[number] for number in last_iterations] == [4] * 20
+    assert loads.get_counts()[-20:] == [4] * 20
 
 
 @pytest.fixture
