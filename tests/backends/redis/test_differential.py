@@ -321,16 +321,18 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
         RunOnce(0, TOKEN_C),
     ],
     # The largest result that is always sent, and the smallest that can be omitted.
-    *(
-        [
-            RunOnce(0, TOKEN_A, omits_result=True),
-            RunOnce(0, TOKEN_B, omits_result=True),
-            StoreResult(0, TOKEN_A, size=size),
-            RunOnce(0, TOKEN_B, omits_result=True),
-            RunOnce(0, TOKEN_C),
-        ]
-        for size in (1000, 1001)
-    ),
+    [
+        RunOnce(0, TOKEN_A, omits_result=True),
+        StoreResult(0, TOKEN_A, size=1000),
+        RunOnce(0, TOKEN_B, omits_result=True),
+    ],
+    [
+        RunOnce(0, TOKEN_A),
+        RunOnce(0, TOKEN_B, omits_result=True),
+        StoreResult(0, TOKEN_A, size=1001),
+        RunOnce(0, TOKEN_B, omits_result=True),
+        RunOnce(0, TOKEN_C),
+    ],
     # The lock is free, but a waiter for a shared lock is queued.
     *(
         [
