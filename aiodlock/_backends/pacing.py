@@ -10,7 +10,7 @@ import asyncio
 from typing import Final
 
 _MAX_BYTES_PER_ITERATION: Final = 1_000_000
-# Results up to this size need no turn, because the limit on requests in flight is enough for them.
+# Small results need no turn. With at most about 1,000 requests in flight, they add up to 1 MB.
 _SMALL_RESULT_BYTES: Final = 1000
 
 

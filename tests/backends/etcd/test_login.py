@@ -196,13 +196,13 @@ async def test_closing_does_not_wait_for_the_login(
     # As with any other request, closing waits for the rest of the caller's `request_timeout`.
     assert duration_s == approx_s(1 if has_caller else 0)
     assert not is_logging_in()
-    assert call.done()
+    error, _ = call.result()
+    assert isinstance(error, ServerUnreachableError)
     assert not caplog.messages
 
 
-async def test_doctor_names_the_member_on_which_the_login_timed_out(member: FakeMember) -> None:
-    member.delays[LOGIN] = 3600
+async def test_doctor_names_a_member_that_does_not_respond(member: FakeMember) -> None:
+    """`doctor` does not check the version first, so it is the wait for the login that times out."""
+    member.is_frozen = True
     findings, _ = await run_diagnostics([ONE_MEMBER], DiagnosticsConfig())
-    assert [finding.result for finding in findings] == [
-        f"{IPS[0]}:2379: timed out while logging in"
-    ]
+    assert [finding.result for finding in findings] == [f"{IPS[0]}:2379: no response within 2.7 s"]
