@@ -10,7 +10,7 @@ import asyncio
 from typing import Final
 
 _MAX_BYTES_PER_ITERATION: Final = 1_000_000
-# Small results need no turn. With at most about 1,000 requests in flight, they add up to 1 MB.
+# Small results need no turn, because a client limits how many requests it has in flight.
 _SMALL_RESULT_BYTES: Final = 1000
 
 
