@@ -184,8 +184,8 @@ def _add_lease_options(parser: argparse.ArgumentParser) -> None:
         type=parse_duration,
         metavar="DURATION",
         help="after a Redis failover or restart, wait this long before acquiring the lock, so that"
-        " its previous holder can restore its lease. The duration must not be shorter than --ttl,"
-        " and must be the same for all clients",
+        " its previous holder can restore its lease (default: 2s). A duration other than 0 must"
+        " not be shorter than --ttl, and must be the same for all clients",
     )
     group.add_argument(
         "--max-hold",

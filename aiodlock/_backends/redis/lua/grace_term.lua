@@ -2,9 +2,9 @@
 -- the last call. This file is not a standalone script: other scripts include it, after
 -- grace_args.lua.
 --
--- The main script can use `read_clock` and the variables `marker`, `grace_ms`, `window_left_ms`
--- (the time until leases may be extended) and `grace_left_ms` (the time until locks may be
--- acquired).
+-- The main script can use `read_clock` and the variables `now_us`, `marker`, `grace_ms`,
+-- `window_left_ms` (the time until leases may be extended) and `grace_left_ms` (the time until
+-- locks may be acquired).
 
 -- include grace_marker
 

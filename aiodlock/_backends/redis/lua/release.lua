@@ -12,6 +12,7 @@
 --   channel_prefix  as described in publish.lua
 --   own_client_id   the caller's client ID. If the lock is handed off to a waiter of the same
 --                   client, the client learns this from the reply, so no message is published.
+--   grace_flag      optional: 1 during the default grace period, to grant the lock to no waiter
 --
 -- Returns:
 --   {1, new lock value or nil}  Released. The value is nil unless a waiter got the lock.
@@ -20,6 +21,7 @@
 
 local lock_key, counter_key, queue_key, alive_key = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local token, tombstone_flag, channel_prefix, own_client_id = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
+local grace_flag = ARGV[5]
 
 -- include truncate
 
@@ -72,6 +74,11 @@ end
 -- the next waiter should get the lock.
 if not is_owned and (value or type_error) then
   return type_error or {0, value}
+end
+
+if grace_flag then
+  redis.call('DEL', lock_key)
+  return {is_owned and 1 or 2, false}
 end
 
 local last_fencing_token = read_counter()

@@ -12,6 +12,7 @@
 --   channel_prefix  as described in publish.lua
 --   own_client_id   the caller's client ID. If the lock is handed off to a waiter of the same
 --                   client, the client learns this from the reply, so no message is published.
+--   grace_flag      optional: 1 during the default grace period, to grant the lock to no waiter
 --
 -- Returns a list. The first item is 1 if the caller was a holder, else 0. The other items are the
 -- owner tokens of the waiters that the calling client must wake itself.
@@ -19,6 +20,7 @@
 local lock_key, counter_key, queue_key, alive_key = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local grants_key = KEYS[5]
 local token, mode, channel_prefix, own_client_id = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
+local grace_flag = ARGV[5]
 
 -- Fast path: nobody is waiting, and the caller wants neither a tombstone nor a downgrade.
 if mode == '0' and redis.call('EXISTS', queue_key, alive_key) == 0 then
@@ -75,7 +77,7 @@ end
 -- If the fencing counter holds invalid data, do not grant the lock to any waiter. The waiters get
 -- an error about the counter at their next poll.
 local last_fencing_token = read_counter()
-if not last_fencing_token then
+if grace_flag or not last_fencing_token then
   return type(expires_at_ms) == 'table' and expires_at_ms or {was_owned}
 end
 -- The included file shared_admit.lua reads these two variables, so they must be defined. Their
