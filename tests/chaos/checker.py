@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from operator import attrgetter
 
-from tests.chaos.history import Permits, RunHistory
+from tests.chaos.history import InjectedFault, RunHistory
 from tests.chaos.journal import NEVER_NS, HoldInterval, measure_running_s, measure_stalled_s, to_ns
 from tests.chaos.workload import MAX_SECTION_TTLS, PERMITS, QUIET_TTLS, is_proxied, select_tasks
-from tests.support.internals import NS_PER_S
+from tests.support.internals import NS_PER_S, _gate
 
 STOP_LIMITS_S = {"sleep": 0.0, "stubborn": 5.25, "client": 6.5}
 """How long each kind of body may run after a loss. aiodlock cancels a block again after 5 s, and
@@ -27,6 +27,9 @@ STOP_SLACK_S = 0.25
 """Allowance for one step of a body, and for stalls that are too short to be recorded."""
 PROGRESS_SLACK_S = 1.5
 """Allowance for round trips, and for a request that was in flight when a fault ended."""
+RESTORE_SLACK_S = 0.5
+"""A holder that is stalled for this long can miss the default grace period. It may need the rest of
+the period to notice the new server and to connect."""
 CLOCK_SLACK_NS = NS_PER_S // 50
 """Allowance for wall clock adjustments during a run."""
 
@@ -136,12 +139,33 @@ def _is_overlap_permitted(first: HoldInterval, second: HoldInterval, history: Ru
     """
     since_ns, until_ns = sorted(_estimate_grant_ns(hold, history) for hold in (first, second))
     last_extension_ns = min(first.leave_ns, second.leave_ns) - to_ns(history.max_ttl_s)
+    earlier = min(first, second, key=lambda hold: _estimate_grant_ns(hold, history))
     return any(
-        fault.get_permits(first) == "overlaps"
+        _may_lose_lease(fault, earlier, history)
         and fault.intersects(since_ns - CLOCK_SLACK_NS, until_ns + CLOCK_SLACK_NS)
         and fault.end_ns >= last_extension_ns
         for fault in history.injected
     )
+
+
+def _may_lose_lease(fault: InjectedFault, hold: HoldInterval, history: RunHistory) -> bool:
+    """Return whether the servers may forget a lease in `fault` without its holder restoring it."""
+    permits = fault.get_permits(hold)
+    if permits != "late holders":
+        return permits == "overlaps"
+    span_ns = fault.begin_ns, fault.end_ns + to_ns(_gate.GRACE_PERIOD_S)
+    was_cut_off = any(
+        other.permits != "late holders"
+        and other.can_delay_extensions
+        and other.intersects(*span_ns)
+        and other.scope.includes(hold.worker, hold.task)
+        for other in history.injected
+    )
+    logs = [history.logs[hold.worker]]
+    if is_proxied(hold.worker, hold.task):
+        logs.append(history.runner_log)
+    stalled_s = measure_stalled_s(logs, *span_ns, shortest_s=RESTORE_SLACK_S / 10)
+    return was_cut_off or stalled_s >= RESTORE_SLACK_S
 
 
 def _estimate_grant_ns(hold: HoldInterval, history: RunHistory) -> int:
@@ -154,12 +178,10 @@ def _estimate_grant_ns(hold: HoldInterval, history: RunHistory) -> int:
     return min(hold.enter_ns, max(hold.requested_ns, token_ns))
 
 
-def _is_permitted(
-    history: RunHistory, hold: HoldInterval, since_ns: int, until_ns: int, *permits: Permits
-) -> bool:
-    """Return whether a fault during the given period permits one of `permits` for the lock."""
+def _may_lose_data(history: RunHistory, hold: HoldInterval, since_ns: int, until_ns: int) -> bool:
+    """Return whether the server of a hold's lock may have lost data during the given period."""
     return any(
-        fault.get_permits(hold) in permits and fault.intersects(since_ns, until_ns)
+        fault.get_permits(hold) != "nothing" and fault.intersects(since_ns, until_ns)
         for fault in history.injected
     )
 
@@ -178,7 +200,7 @@ def check_fencing_tokens(history: RunHistory) -> Iterator[str]:
             was_overtaken = (
                 hold.fencing_token < earlier.fencing_token
                 and hold.requested_ns < earlier.enter_ns
-                and _is_permitted(history, hold, hold.requested_ns, hold.enter_ns, "overlaps")
+                and _may_lose_data(history, hold, hold.requested_ns, hold.enter_ns)
             )
             if hold.fencing_token <= earlier.fencing_token and not was_overtaken:
                 yield f"fencing token did not increase: {_describe(history, earlier, hold)}"
@@ -212,11 +234,9 @@ def check_revocations(history: RunHistory) -> Iterator[str]:
     """Report each lease that a server took away before its deadline without losing data."""
     for hold in history.holds:
         known_ns = hold.stopped_ns if hold.end_reason in REVOKED_REASONS else hold.exit_ns
-        causes: list[Permits] = ["overlaps"]
-        if hold.style.mode != "exclusive":
-            causes.append("lost shared leases")
-        if _is_revoked(hold) and not _is_permitted(
-            history, hold, hold.requested_ns, known_ns, *causes
+        if _is_revoked(hold) and not any(
+            fault.intersects(hold.requested_ns, known_ns) and _may_lose_lease(fault, hold, history)
+            for fault in history.injected
         ):
             yield f"lease revoked before its deadline: {_describe(history, hold)}"
 

@@ -8,8 +8,12 @@ from typing import Literal
 from tests.chaos.journal import HoldInterval, WaitInterval, WorkerLog
 from tests.chaos.workload import is_proxied
 
-Permits = Literal["nothing", "lost shared leases", "overlaps"]
-"""What docs/concepts/safety.md permits after a fault, apart from the expiry of leases."""
+Permits = Literal["nothing", "late holders", "overlaps"]
+"""What docs/concepts/safety.md permits after a fault, apart from the expiry of leases.
+
+"late holders" permits the same as "overlaps", but only for a holder that was not running, or was
+cut off, during the default grace period.
+"""
 
 
 @dataclass(frozen=True)

@@ -51,7 +51,7 @@ def format_summary(results: Sequence[PlanResult], *, commit: str, python: str) -
         overlaps = (check.data_loss_overlaps, check.former_holder_overlaps)
         counts = (result.faults, check.holds, check.lost_leases, *overlaps, len(check.violations))
         row = [PLANS[result.request.plan].title, *(f"{count:,}" for count in counts)]
-        if all(fault_type.permits != "overlaps" for fault_type in result.request.fault_types):
+        if all(fault_type.permits == "nothing" for fault_type in result.request.fault_types):
             row[COLUMNS.index("Overlaps after data loss")] = "-"  # Any would be a violation.
         rows.append(row)
     versions = ", ".join(dict.fromkeys(result.version for result in results))

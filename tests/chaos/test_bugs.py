@@ -124,6 +124,23 @@ BUGS = {
         "kill a majority",
         checker.check_mutual_exclusion,
     ),
+    **{
+        f"{plan}: a new server grants locks at once": DeliberateBug(
+            SourceMutation(
+                "aiodlock/_backends/redis/connection/gate.py",
+                "GRACE_PERIOD_S: Final = 2.0",
+                "GRACE_PERIOD_S: Final = 0.001",
+            ),
+            plan,
+            fault_name,
+            checker.check_mutual_exclusion,
+        )
+        for plan, fault_name in (
+            ("volatile", "kill all servers"),
+            ("sentinel", "kill the leader"),
+            ("cluster", "take over, unreplicated"),
+        )
+    },
     "Sentinel: locks are granted during the grace period": DeliberateBug(
         SourceMutation(
             "aiodlock/_backends/redis/lua/grace_before_acquire.lua",

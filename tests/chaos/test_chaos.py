@@ -44,7 +44,7 @@ SHORT_RUNS = {
         shorten("persistent"),
         shorten("postgres", "promote the standby", "promote a lagging standby", "cancel tasks"),
         shorten("redlock", "kill a minority", "freeze a majority", "cut off from a majority"),
-        RunRequest("sentinel", SEED, ("fail over, unreplicated",)),
+        RunRequest("sentinel", SEED, ("kill the leader", "fail over", "fail over, unreplicated")),
         RunRequest(
             "volatile",
             SEED,

@@ -113,7 +113,7 @@ STOLEN = {
 }
 DELETED_PERMIT = make_hold(0, 0.2, 0.3, PERMIT, exit_reason="lost:DELETED", exit=0.3)
 DATA_LOSS = [make_fault("overlaps", 0.25, 0.26)]
-GRACE_FAILOVER = [make_fault("lost shared leases", 0.25, 0.26)]
+RESTART = [make_fault("late holders", 0.25, 0.26)]
 OUTAGE = [make_fault("nothing", 0.25, 1.5)]
 # Its last extension was at 2 s. It does not use a proxy.
 EXPIRED = make_hold(0, 0.2, 3.01, deadline=3.0, exit_reason="lost:UNREACHABLE")
@@ -125,7 +125,22 @@ HISTORIES: dict[str, tuple[Sequence[HoldInterval], Sequence[InjectedFault], str]
     "overlap": (OVERLAP, (), TOO_MANY),
     "overlap of different locks": ((OVERLAP[0], make_hold(1, 0.3, 0.35, WRITE)), (), ""),
     "overlap across a harmless fault": (OVERLAP, [make_fault("nothing", 0.25)], TOO_MANY),
-    "overlap across a failover with a grace period": (OVERLAP, GRACE_FAILOVER, TOO_MANY),
+    "overlap across a restart": (OVERLAP, RESTART, TOO_MANY),
+    "overlap across a restart while the holder is cut off": (
+        OVERLAP,
+        [*RESTART, make_fault("nothing", 2.25, 2.3, FaultScope(worker=0))],
+        "",
+    ),
+    "overlap across a restart before the holder is cut off": (
+        OVERLAP,
+        [*RESTART, make_fault("nothing", 2.27, 2.3, FaultScope(worker=0))],
+        TOO_MANY,
+    ),
+    "overlap across a restart while the next holder is cut off": (
+        OVERLAP,
+        [*RESTART, make_fault("nothing", 1.0, 2.0, FaultScope(worker=1))],
+        TOO_MANY,
+    ),
     "overlap across data loss on another shard": (
         OVERLAP,
         [make_fault("overlaps", 0.25, 0.26, FaultScope(intact_locks=("plain",)))],
@@ -202,9 +217,9 @@ HISTORIES: dict[str, tuple[Sequence[HoldInterval], Sequence[InjectedFault], str]
     ),
     **{f"stolen, {when}": ([hold], (), REVOKED) for when, hold in STOLEN.items()},
     **{f"stolen after data loss, {when}": ([hold], DATA_LOSS, "") for when, hold in STOLEN.items()},
-    "stolen despite a grace period": ([STOLEN["seen on extend"]], GRACE_FAILOVER, REVOKED),
+    "stolen despite a grace period": ([STOLEN["seen on extend"]], RESTART, REVOKED),
     "permit deleted": ([DELETED_PERMIT], (), REVOKED),
-    "permit deleted despite a grace period": ([DELETED_PERMIT], GRACE_FAILOVER, ""),
+    "permit deleted despite a grace period": ([DELETED_PERMIT], RESTART, REVOKED),
     "lost with no fault": ([EXPIRED], (), NO_CAUSE),
     "expired with no error": ([make_hold(0, 0.2, 1.1, deadline=1.0)], (), NO_CAUSE),
     "given up early": ([make_hold(0, 0.2, 0.3, exit_reason="lost:UNREACHABLE")], (), NO_CAUSE),
@@ -276,6 +291,15 @@ def test_checker_counts_each_kind_of_permitted_overlap() -> None:
     assert result.violations == []
     assert (result.data_loss_overlaps, result.former_holder_overlaps) == (1, 1)
     assert (result.lost_leases, result.longest_stop_s) == (1, 2.0)
+
+
+@pytest.mark.parametrize(("stalled_s", "violations"), [(0.49, 1), (0.51, 0)])
+def test_only_a_long_stall_of_the_holder_excuses_an_overlap_after_a_restart(
+    stalled_s: float, violations: int
+) -> None:
+    run = make_run(*OVERLAP, faults=RESTART)
+    run.logs[0].add_line(f"lag {to_ns(1.0)} {to_ns(1.0 + stalled_s)}")
+    assert len(get_violations(run)) == violations
 
 
 def test_only_a_pause_of_the_same_worker_excuses_a_late_stop() -> None:
@@ -479,7 +503,7 @@ def test_only_deployments_that_lose_locks_permit_overlaps() -> None:
     permissive = {
         plan.name
         for plan in PLANS.values()
-        if any(fault_type.permits == "overlaps" for fault_type in plan.fault_types)
+        if any(fault_type.permits != "nothing" for fault_type in plan.fault_types)
     }
     assert permissive == {"volatile", "cluster", "sentinel"}
 

@@ -20,6 +20,7 @@ from tests.support.holders import ensure_subscribed, warm_up
 from tests.support.internals import AcquireLimits, RedisBackend
 from tests.support.proxy import ChaosProxy
 from tests.support.redis import traffic
+from tests.support.redis.grace import GRACE_PERIOD_S
 from tests.support.timing import approx_s, wait_for_full_waiter_ttl
 from tests.support.virtual.loop import VirtualLoop
 from tests.support.virtual.redis import VirtualServer
@@ -393,7 +394,7 @@ async def test_client_follows_its_address_to_the_new_primary(
             new_primary.data = server.data
             proxy.server_port = new_primary.port
             server.script_error = error
-            async with asyncio.timeout(0.2):
+            async with asyncio.timeout(0.2 if is_redlock else 0.2 + GRACE_PERIOD_S):
                 await use(client.lock("a"))
             await asyncio.sleep(0.1)
             others[0].kill()  # Redlock now needs the node that moved.

@@ -208,14 +208,15 @@ class FaultInjector:
     ) -> bool:
         if not node.server.is_up or self._is_stopped:
             return False
-        duration_s = self._choose_downtime_s(loses_data=loses_data)
+        is_silent = self._rng.random() >= 0.7
+        duration_s = self._choose_downtime_s(loses_data=loses_data, is_silent=is_silent)
         self._record_fault(fault, duration_s + 5.0)
-        node.server.crash(notify_clients=self._rng.random() < 0.7)
+        node.server.crash(notify_clients=not is_silent)
         node.server.resume()
         self._scheduler.call_later(duration_s, self._restart, node, saved_keys(), loses_data)
         return True
 
-    def _choose_downtime_s(self, *, loses_data: bool) -> float:
+    def _choose_downtime_s(self, *, loses_data: bool, is_silent: bool) -> float:
         return 0.05 + self._rng.choice((0.1, 3.0)) * self._rng.random()
 
     def _restart(
@@ -349,8 +350,8 @@ class QuorumFaultInjector(FaultInjector):
         down = sum(not node.server.is_up for node in self._nodes)
         return 2 * (down + 1) < len(self._nodes)
 
-    def _choose_downtime_s(self, *, loses_data: bool) -> float:
-        duration_s = super()._choose_downtime_s(loses_data=loses_data)
+    def _choose_downtime_s(self, *, loses_data: bool, is_silent: bool) -> float:
+        duration_s = super()._choose_downtime_s(loses_data=loses_data, is_silent=is_silent)
         if loses_data and not self._config.restarts_early:
             ttl_s = self._config.options.max_ttl_s
             drift_s = 2 * MAX_CLOCK_DRIFT * (self._scheduler.now + ttl_s)

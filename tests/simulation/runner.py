@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 from tests.simulation.failovers import FAILOVER_FAULTS, FailoverSimulation
 from tests.simulation.faults import FAULTS, QUORUM_FAULTS
 from tests.simulation.mutants import MUTANTS
+from tests.simulation.restarts import RESTART_FAULTS, RestartSimulation
 from tests.simulation.scenario import QuorumSimulation, Simulation
 from tests.simulation.scheduler import MAX_CLOCK_DRIFT, LivelockError, deterministic_environment
 from tests.simulation.shared_locks import SharedLockSimulation
@@ -116,6 +117,7 @@ def simulate(
     is_quorum: bool = False,
     is_shared: bool = False,
     is_failover: bool = False,
+    is_restart: bool = False,
     restarts_early: bool = False,
     options: Mapping[str, Any] = MappingProxyType({}),
 ) -> SimulationResult:
@@ -130,6 +132,7 @@ def simulate(
         is_quorum: Simulate a quorum instead of a single server.
         is_shared: Simulate read-write locks and semaphores.
         is_failover: Simulate failovers and restarts with `failover_grace`.
+        is_restart: Simulate restarts with the default grace period.
         restarts_early: Restart a node immediately after it loses its data, which is unsafe.
         options: Overrides for the `WorkloadOptions` that the seed generates.
     """
@@ -140,6 +143,8 @@ def simulate(
         )
         if is_failover:
             simulation_class = FailoverSimulation
+        if is_restart:
+            simulation_class = RestartSimulation
         config = simulation_class.create_config(rng, rate_share=rate_share, faults=faults)
         config = replace(
             config, options=replace(config.options, **options), restarts_early=restarts_early
@@ -224,6 +229,7 @@ def main(arguments: list[str]) -> int:
         "is_quorum": args.quorum,
         "is_shared": args.shared,
         "is_failover": args.failover,
+        "is_restart": args.restart,
     }
     run_seed: Callable[..., SimulationResult] = functools.partial(simulate, **options)
     if args.seed is not None:
@@ -258,7 +264,7 @@ def _build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--faults",
         nargs="+",
-        choices=sorted({*FAULTS, *QUORUM_FAULTS, *FAILOVER_FAULTS}),
+        choices=sorted({*FAULTS, *QUORUM_FAULTS, *FAILOVER_FAULTS, *RESTART_FAULTS}),
         help="fault types to inject (default: chosen by the seed)",
     )
     parser.add_argument("--quorum", action="store_true", help="simulate a quorum of 3 or 5 servers")
@@ -267,6 +273,9 @@ def _build_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--failover", action="store_true", help="simulate failovers with failover_grace"
+    )
+    parser.add_argument(
+        "--restart", action="store_true", help="simulate restarts with the default grace period"
     )
     parser.add_argument(
         "--mutants", action="store_true", help="check that every mutant is detected"

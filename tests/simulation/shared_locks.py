@@ -96,8 +96,8 @@ class SharedLockProcess(ClientProcess):
         async with lock.acquire(wait_timeout=wait_timeout) as lease:
             self._begin_hold(lease, max_holders)
             try:
-                await asyncio.sleep(rng.choice((0.01, 0.3, 1.0)) * rng.random())
-                if max_holders == 1 and rng.random() < 0.5:
+                await asyncio.sleep(self._choose_hold_s(rng))
+                if max_holders == 1 and not self._permits and rng.random() < 0.5:
                     self._end_hold(lease)
                     self._begin_hold(lease, math.inf)
                     await lease.downgrade()
@@ -105,6 +105,9 @@ class SharedLockProcess(ClientProcess):
                     await asyncio.sleep(0.3 * rng.random())
             finally:
                 self._end_hold(lease)
+
+    def _choose_hold_s(self, rng: random.Random) -> float:
+        return rng.choice((0.01, 0.3, 1.0)) * rng.random()
 
     def _begin_hold(self, lease: Lease, max_holders: float) -> None:
         now = self.host.scheduler.now

@@ -17,7 +17,8 @@ from tests.simulation import runner
 from tests.simulation.config import SimulationConfig
 from tests.simulation.failovers import FAILOVER_FAULTS
 from tests.simulation.faults import FAULTS, QUORUM_FAULTS
-from tests.simulation.mutants import MUTANTS
+from tests.simulation.mutants import MUTANTS, RULES_BY_MUTANT
+from tests.simulation.restarts import RESTART_FAULTS
 from tests.simulation.runner import MutantResult, SimulationResult, simulate
 from tests.simulation.scenario import QuorumSimulation
 from tests.simulation.scheduler import deterministic_environment
@@ -69,6 +70,12 @@ SUITES: Final = {
         FAILOVER_FAULTS,
         {"outcome acquired": 100, "outcome LockTimeoutError": 10, "restored": 10},
     ),
+    "restart": SimulationSuite(
+        120,
+        partial(simulate, is_restart=True),
+        RESTART_FAULTS,
+        {"outcome acquired": 100, "outcome LeaseLostError": 10, "restored": 100},
+    ),
 }
 
 
@@ -102,9 +109,9 @@ def mutant_results(pool: multiprocessing.pool.Pool) -> dict[str, MutantResult]:
 
 @pytest.mark.parametrize("mutant", [mutant.name for mutant in MUTANTS])
 def test_simulation_detects_mutant(mutant: str, mutant_results: dict[str, MutantResult]) -> None:
-    assert mutant_results[mutant].rule is not None, (
-        f"not detected within {mutant_results[mutant].seeds} seeds"
-    )
+    result = mutant_results[mutant]
+    assert result.rule is not None, f"not detected within {result.seeds} seeds"
+    assert result.rule == RULES_BY_MUTANT.get(mutant, result.rule)
 
 
 def test_quorum_lease_uses_shortest_ttl_of_its_majority() -> None:

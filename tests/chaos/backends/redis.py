@@ -27,7 +27,7 @@ from tests.chaos.faults import (
 )
 from tests.chaos.history import ALL, NOBODY, PROXIED, FaultScope
 from tests.chaos.workload import EXCLUSIVE_LOCKS, READ_WRITE_LOCK
-from tests.support.internals import _keys
+from tests.support.internals import _gate, _keys
 from tests.support.proxy import ChaosProxy, FaultRule
 from tests.support.redis.keys import get_ttls, leftover_keys
 from tests.support.servers.redis import (
@@ -45,12 +45,19 @@ FENCE_TTL_S = 86_400.0
 PROXY_FAULT_TIMEOUT_S = 1.0
 NEVER_DOWN_S = 600.0
 MANUAL_FAILOVER_TIMEOUT_S = 5.0
+LONG_TTLS_S = (1.0, 2.0, 4.0)
+"""Some of these leases outlast the default grace period, so their holders must restore them."""
 
 
 class RedisDeployment(Deployment):
     """What all deployments of Redis servers have in common."""
 
-    permanent_keys: ClassVar[tuple[str, ...]] = ()
+    # Parts of the names of the keys that grace periods leave behind.
+    expected_keys: ClassVar[tuple[str, ...]] = ("{grace}:fence", ":revoked:", ":restored:")
+
+    @property
+    def recovery_s(self) -> float:
+        return super().recovery_s + _gate.GRACE_PERIOD_S
 
     async def get_primaries(self) -> list[LockServer]:
         return self.servers
@@ -72,7 +79,7 @@ class RedisDeployment(Deployment):
                     max_ttl_s = FENCE_TTL_S if key.endswith(":fence") else TOMBSTONE_TTL_S
                     if not 0 < ttl_ms <= max_ttl_s * 1000 and ttl_ms != -2:
                         keys.append(f"{key} with a TTL of {ttl_ms} ms")
-        return [key for key in keys if not key.startswith(self.permanent_keys)]
+        return [key for key in keys if not any(part in key for part in self.expected_keys)]
 
     async def get_version(self) -> str:
         info = await get_info(self.servers[0], "server")
@@ -101,11 +108,19 @@ class PersistentServer(SingleServer):
     server_args = ("--appendonly", "yes", "--appendfsync", "always")
 
 
+class VolatileServer(SingleServer):
+    ttls_s = LONG_TTLS_S
+    expiry_s = max(ttls_s)
+
+
 class Cluster(RedisDeployment):
     """Three primaries with one replica each. A minority is one primary.
 
     The nodes fail over only when a fault allows it, so a busy machine causes no failover.
     """
+
+    ttls_s = LONG_TTLS_S
+    expiry_s = max(ttls_s)
 
     @property
     def voters(self) -> list[LockServer]:
@@ -353,7 +368,7 @@ SAFE_FAULTS = (
     ),
 )
 DATA_LOSS_FAULTS = (
-    kill("all servers", "overlaps"),
+    kill("all servers", "late holders"),
     FaultType("FLUSHALL", partial(send_command, "FLUSHALL"), "overlaps"),
     FaultType("delete keys", delete_keys, "overlaps"),
     FaultType("evict keys", evict, "overlaps"),
@@ -369,7 +384,7 @@ PLANS = (
     ChaosPlan(
         "volatile",
         "Single server that loses its data",
-        SingleServer,
+        VolatileServer,
         (*SAFE_FAULTS, *DATA_LOSS_FAULTS),
     ),
     ChaosPlan(
@@ -381,8 +396,8 @@ PLANS = (
             *(FREEZE_ALL, freeze("a minority"), disconnect("a minority")),
             FaultType("move a slot", move_slot),
             FaultType("fail over", fail_over),
-            FaultType("fail over, unreplicated", fail_primary, "overlaps"),
-            FaultType("take over, unreplicated", take_over, "overlaps"),
+            FaultType("fail over, unreplicated", fail_primary, "late holders"),
+            FaultType("take over, unreplicated", take_over, "late holders"),
         ),
     ),
     ChaosPlan("redlock", "Redlock, five nodes", Redlock, (*CLIENT_FAULTS, *QUORUM_FAULTS)),

@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 from redis.exceptions import ResponseError
 
 from aiodlock.testing import LockServer
-from tests.chaos.backends.redis import NEVER_DOWN_S, RedisDeployment
+from tests.chaos.backends.redis import LONG_TTLS_S, NEVER_DOWN_S, RedisDeployment
 from tests.chaos.config import ClientConfig
 from tests.chaos.deployment import wait_until_solved
 from tests.chaos.faults import (
@@ -25,7 +25,7 @@ from tests.chaos.faults import (
     kill,
 )
 from tests.chaos.history import ALL, FaultScope, Permits
-from tests.support.internals import _keys
+from tests.support.internals import _gate, _keys
 from tests.support.servers.redis import (
     DOWN_AFTER_S,
     HOST,
@@ -42,6 +42,8 @@ SWITCHOVER_S = 2.0
 class Sentinels(RedisDeployment):
     """The Sentinels fail over only when a fault allows it, so a busy machine causes no failover."""
 
+    ttls_s = LONG_TTLS_S
+    expiry_s = max(ttls_s)
     client_options: ClassVar[dict[str, Any]] = {}
 
     @property
@@ -98,15 +100,12 @@ class Sentinels(RedisDeployment):
 
 
 class SentinelsWithGrace(Sentinels):
-    # These leases can outlast the switchover, so some holders restore them on the new primary.
-    ttls_s = (1.0, 2.0, 4.0)
-    expiry_s = max(ttls_s)
-    client_options: ClassVar[dict[str, Any]] = {"failover_grace": expiry_s}
-    permanent_keys = (_keys.build_marker_key("aiodlock:"),)
+    client_options: ClassVar[dict[str, Any]] = {"failover_grace": Sentinels.expiry_s}
+    expected_keys = (*Sentinels.expected_keys, _keys.build_marker_key("aiodlock:"))
 
     @property
     def recovery_s(self) -> float:
-        return super().recovery_s + SWITCHOVER_S + self.expiry_s
+        return super().recovery_s - _gate.GRACE_PERIOD_S + SWITCHOVER_S + self.expiry_s
 
 
 async def fail_over(env: ChaosEnvironment[Sentinels]) -> FaultScope:
@@ -163,7 +162,7 @@ async def fail_over_unreplicated(env: ChaosEnvironment[Sentinels]) -> FaultScope
     return ALL
 
 
-def _list_faults(after_data_loss: Permits) -> tuple[FaultType, ...]:
+def _list_faults(after_data_loss: Permits, when_unannounced: Permits) -> tuple[FaultType, ...]:
     """Return the faults. The leader is the primary. Minorities and majorities are Sentinels."""
     return (
         *CLIENT_FAULTS,
@@ -172,17 +171,17 @@ def _list_faults(after_data_loss: Permits) -> tuple[FaultType, ...]:
         disconnect("the leader"),
         kill("the leader", after_data_loss),
         FaultType("fail over", fail_over, after_data_loss),
-        FaultType("fail over, unannounced", fail_over_unannounced, after_data_loss),
+        FaultType("fail over, unannounced", fail_over_unannounced, when_unannounced),
         FaultType("fail over, unreplicated", fail_over_unreplicated, after_data_loss),
     )
 
 
 PLANS = (
-    ChaosPlan("sentinel", "Sentinel", Sentinels, _list_faults("overlaps")),
+    ChaosPlan("sentinel", "Sentinel", Sentinels, _list_faults("late holders", "overlaps")),
     ChaosPlan(
         "grace",
         "Sentinel with `failover_grace`",
         SentinelsWithGrace,
-        _list_faults("lost shared leases"),
+        _list_faults("nothing", "nothing"),
     ),
 )

@@ -8,6 +8,8 @@ from redis.asyncio import Redis
 from aiodlock import LockClient, ServerUnreachableError
 from tests.support.internals import _keys
 
+GRACE_PERIOD_S = 2.0
+"""The documented length of the default grace period."""
 GRACE_S = 9.0
 MARKER = _keys.build_marker_key("aiodlock:")
 

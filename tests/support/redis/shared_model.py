@@ -82,7 +82,7 @@ class SharedRedisModel(RedisModel):
         return refusal
 
     def _shared_release(self, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
-        token, mode, channel_prefix, client_id = args
+        token, mode, channel_prefix, client_id, *grace_flag = args
         state = _SharedLockKeys(self, keys, token)
         if mode == b"0" and not self.exists(state.queue, state.alive):
             return [state.remove_holder(token)]
@@ -103,7 +103,7 @@ class SharedRedisModel(RedisModel):
                 self.add_member(state.grants, b"+" + token, 0)
         else:
             state.remove_holder(token)
-        if self.get_counter(state.fence) is None:
+        if grace_flag or self.get_counter(state.fence) is None:
             return [int(was_owned)]
         state.drop_expired()
         admitted = state.admit_waiters(channel_prefix, own_client_id=client_id, own_ttl_ms=0)
