@@ -29,7 +29,7 @@ and the timeout of each command, to allow time for connecting.
 """
 # The checks open one connection to test the login, one for commands and one for Pub/Sub.
 _CONNECTION_COUNT: Final = 3
-_CALL_SCRIPT: Final = LuaScript("call")
+CALL_SCRIPT: Final = LuaScript("call")
 
 
 class ProbeConnection:
@@ -142,7 +142,7 @@ class ProbeConnection:
         """
         replies = await self.execute_many(*commands)
         failed = [index for index, reply in enumerate(replies) if isinstance(reply, Exception)]
-        calls = (("EVAL", _CALL_SCRIPT.source, "1", key, *commands[index]) for index in failed)
+        calls = (("EVAL", CALL_SCRIPT.source, "1", key, *commands[index]) for index in failed)
         script_replies = await self.execute_many(*calls)
         for index, reply in zip(failed, script_replies, strict=True):
             if not isinstance(reply, Exception):

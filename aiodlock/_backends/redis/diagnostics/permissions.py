@@ -21,12 +21,11 @@ from ..connection.protocol import (
     translate_error,
 )
 from ..keys import LockKeys, build_keys
+from .connection import CALL_SCRIPT, ProbeConnection
 from .facts import format_server_error
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
-
-    from .connection import ProbeConnection
 
 _INSPECT_SCRIPT: Final = LuaScript("inspect")
 _INSPECT_SHA: Final = compute_sha1(_INSPECT_SCRIPT.source)
@@ -100,6 +99,7 @@ async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
     script_rules = {"+evalsha", "+eval", "+time", "+get", "+exists", "+zcard", key_rule}
     can_run_script = rules.isdisjoint(script_rules)
     if is_local and can_run_script:
+        await _probe_info(probe, key)
         return commands[command_names.index("EVALSHA")]
     return ("PING",)
 
@@ -146,6 +146,13 @@ def _find_denied_rules(
                 yield f"+{name}|{subcommand}"
             else:
                 yield f"+{name}"
+
+
+async def _probe_info(probe: ProbeConnection, key: str) -> None:
+    """Run INFO inside a script, where some managed services forbid it."""
+    (reply,) = await probe.execute_many(("EVAL", CALL_SCRIPT.source, "1", key, "INFO", "server"))
+    if isinstance(reply, Exception):
+        probe.facts.info_error = format_server_error(reply)
 
 
 async def _probe_write(probe: ProbeConnection, key: str) -> None:
