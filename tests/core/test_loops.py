@@ -210,7 +210,8 @@ async def test_forked_child_can_lock_with_a_user_supplied_redis_client(
 
 
 def test_smoke_lifecycle_gives_the_same_results_in_process(server: LockServer) -> None:
-    """Run the smoke program's steps without any flags. Only the fence key remains afterwards."""
+    """Run the smoke program's steps without any flags. No lock remains afterwards."""
     assert asyncio.run(run_lifecycle(server.url)) == EXPECTED_RESULTS
     with BlockingRedis.from_url(server.url) as admin:
-        assert admin.keys() == [counter_key("life").encode()]
+        keys = [key for key in admin.keys() if b":revoked:" not in key]  # noqa: SIM118
+        assert keys == [counter_key("life").encode()]

@@ -79,8 +79,8 @@ def read_named_block(page: str, name: str) -> str:
 
 
 def use_lock_server(server: LockServer) -> tuple[str, str]:
-    """Return the change that moves an example's locks to `server`."""
-    return "LockClient.from_url(URL", f"LockClient.from_url({server.url!r}"
+    """Return the change that moves an example's locks to `server`, where a restart loses them."""
+    return "LockClient.from_url(URL", f"LockClient.from_url({server.url!r}, failover_grace=0"
 
 
 async def expect_in_any_order(worker: PythonProcess, *texts: str) -> None:

@@ -138,15 +138,13 @@ class Release(ScriptStep):
     token: str
     tombstone: bool = False
     by_other_client: bool = False
+    in_grace_period: bool = False
 
     def call(self, harness: DifferentialHarness) -> ScriptCall:
         client = parse_client_id(TOKEN_A if self.by_other_client else self.token)
         tombstone = b"1" if self.tombstone else b"0"
-        return (
-            "release",
-            self.keys(),
-            [self.token.encode(), tombstone, CHANNEL_PREFIX, client.encode()],
-        )
+        args = [self.token.encode(), tombstone, CHANNEL_PREFIX, client.encode()]
+        return "release", self.keys(), [*args, b"1"] if self.in_grace_period else args
 
 
 @dataclass(frozen=True)

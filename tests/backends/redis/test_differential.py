@@ -399,6 +399,7 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
         Acquire(0, TOKEN_C),
     ],
     [Acquire(0, TOKEN_A), Acquire(0, TOKEN_B), DeleteKey(0, "alive"), Release(0, TOKEN_A)],
+    [Acquire(0, TOKEN_A), Acquire(0, TOKEN_B), Release(0, TOKEN_A, in_grace_period=True)],
     [Acquire(0, TOKEN_A), Acquire(0, TOKEN_B), DeleteKey(0, "fence"), Acquire(0, TOKEN_B)],
     # Dead waiters ahead of a live one, and a slow waiter further back.
     [

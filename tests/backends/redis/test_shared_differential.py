@@ -104,11 +104,12 @@ class Release(SharedScriptStep):
     token: str
     how: bytes = b"0"
     by_other_client: bool = False
+    in_grace_period: bool = False
 
     def call(self, harness: DifferentialHarness) -> ScriptCall:
         client = parse_client_id(R1 if self.by_other_client else self.token)
         args = [self.token.encode(), self.how, CHANNEL_PREFIX, client.encode()]
-        return "shared_release", self.keys(), args
+        return "shared_release", self.keys(), [*args, b"1"] if self.in_grace_period else args
 
 
 @dataclass(frozen=True)
@@ -266,6 +267,7 @@ HANDWRITTEN_SEQUENCES: Final[dict[str, list[list[Step]]]] = {
         [*acquires(W1, R1, R2, R3, W2), Release(0, W1), Inspect(0)],
         [*acquires(W1, R1, R2, R3), TogglePublish(0, True), Release(0, W1), Acquire(0, R1)],
         [*acquires(R1, W1, R2, *EXTRA_READER_TOKENS), Release(0, W1), Inspect(0)],
+        [*acquires(R1, W1), Release(0, R1, in_grace_period=True), Inspect(0)],
         [*acquires(R1, W1), Release(0, R1, by_other_client=True), Extend(0, W1)],
         [Acquire(0, R1, alive_ms=0), Acquire(0, W1, alive_ms=0), Acquire(0, R2, alive_ms=0)],
     ],
