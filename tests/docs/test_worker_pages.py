@@ -143,6 +143,10 @@ async def test_payment_that_finishes_after_a_loss_gets_its_receipt(
     assert (tmp_path / "invoice-42.paid").exists()
 
 
+# Without this change, a holder would restore the lease that a restart is meant to take from it.
+NO_GRACE_PERIOD = "LockClient.from_url(", "LockClient.from_url(failover_grace=0, url="
+
+
 def write_celery_tasks(url: str, directory: Path, *changes: tuple[str, str]) -> None:
     sources = {"tasks.py": read_named_block("integrations/celery.md", "tasks.py")}
     write_sources(directory, sources, (conftest.DOCS_REDIS_URL, url), *changes)
@@ -159,7 +163,10 @@ async def test_every_celery_task_completes_once_despite_an_outage(
     """Task 0 loses its lease after doing its work. The others start while the server is down."""
     report = 'print(f"paid {invoice_id}")\n        if invoice_id == 0: lease.wait_lost()'
     write_celery_tasks(
-        server.url, tmp_path, (RECORD_SNIPPET, f"{RECORD_SNIPPET}\n        {report}")
+        server.url,
+        tmp_path,
+        NO_GRACE_PERIOD,
+        (RECORD_SNIPPET, f"{RECORD_SNIPPET}\n        {report}"),
     )
     env = {"LOCK_URL": failing_server.url}
     async with PythonProcess(*CELERY_COMMAND, cwd=tmp_path, env=env) as worker:
@@ -202,7 +209,10 @@ async def test_celery_task_that_loses_its_lease_while_paying_pays_once_only_as_p
 ) -> None:
     check = "lease.check()  # Check before paying, never between paying and saving."
     write_celery_tasks(
-        server.url, tmp_path, (check, f"{check}{CELERY_PAYMENT}        {before_saving}")
+        server.url,
+        tmp_path,
+        NO_GRACE_PERIOD,
+        (check, f"{check}{CELERY_PAYMENT}        {before_saving}"),
     )
     env = {"LOCK_URL": failing_server.url}
     async with PythonProcess(*CELERY_COMMAND, cwd=tmp_path, env=env) as worker:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import LeaseLostError, LockClient, LostReason, ServerUnreachableError
+from aiodlock import LockClient, ServerUnreachableError
 from aiodlock.fencing import RedisFence
 from aiodlock.testing import lock_server
 from tests.support.cli_runner import CliRunner
@@ -125,15 +125,9 @@ async def test_replicated_lease_survives_failover(deployment: SentinelDeployment
 
 
 @pytest.mark.parametrize("how", ["SIGKILL", "SIGSTOP"])
-async def test_unreplicated_lease_is_lost_by_its_deadline(
-    deployment: SentinelDeployment, how: str
-) -> None:
-    """The new primary does not have the lock, so the lease must be lost by its deadline.
-
-    Another client may acquire the lock as soon as the failover ends, which can be earlier. This is
-    inherent in asynchronous replication, and is the reason for fencing tokens.
-    """
-    ttl = 3.0
+async def test_unreplicated_lease_is_restored(deployment: SentinelDeployment, how: str) -> None:
+    """The new primary does not have the lock, so the holder must write it back."""
+    ttl = 30.0
     async with open_client(deployment) as client, open_client(deployment) as other_client:
         for locks in (client, other_client):  # Connect before the failover starts.
             async with locks.lock("warm").acquire(wait_timeout=10):
@@ -142,23 +136,15 @@ async def test_unreplicated_lease_is_lost_by_its_deadline(
         await wait_for_replication(master, replica)
         # Stop replication before the Sentinels notice.
         await execute_command(replica, "REPLICAOF", redis_servers.HOST, 1)
-        with pytest.raises(LeaseLostError) as lost:
-            async with client.lock("a", ttl=ttl).acquire(wait_timeout=10) as lease:
-                waiting = asyncio.create_task(
-                    other_client.lock("a", ttl=ttl).acquire(wait_timeout=30)
-                )
-                await wait_for_waiters(client, "a", 1)
-                redis_servers.kill_or_pause(master, how)
-                await set_down_after(deployment, 1)
-                await asyncio.sleep(ttl)
-                lease.check()  # Raises if the block has not been cancelled yet.
-                pytest.fail("the lease outlived its TTL")
-        assert lost.value.reason in (
-            LostReason.DELETED,
-            LostReason.UNREACHABLE,
-            LostReason.STOLEN,
-            LostReason.LOOP_STALLED,
-        )
+        async with client.lock("a", ttl=ttl).acquire(wait_timeout=10) as lease:
+            waiting = asyncio.create_task(other_client.lock("a").acquire(wait_timeout=60))
+            await wait_for_waiters(client, "a", 1)
+            redis_servers.kill_or_pause(master, how)
+            await set_down_after(deployment, 1)
+            await deployment.wait_for_failover(master)
+            await wait_for_waiters(client, "a", 1)  # The grace period has ended.
+            await lease.extend()
+            assert not waiting.done()
         async with await waiting as next_lease:
             assert next_lease.fencing_token > lease.fencing_token
 

@@ -148,8 +148,8 @@ class _SharedLock:
 
     def has_rival(self) -> bool:
         if self._permits:
-            restored = self._server.get_zset(self._restored).scores
-            return sum(map(self._is_live, restored)) >= self._permits
+            restored = self._list_restored()
+            return len(restored) >= self._permits and restored[0][1] > self._lease.fencing_token
         newest = self._server.get_zset(self._grants).last()
         if newest is None or self._fencing_tokens[newest] <= self._lease.fencing_token:
             return False
@@ -167,8 +167,15 @@ class _SharedLock:
             server.add_member(self._grants, b"+" + lease.token, 0)
         server.extend_ttl(self._grants, lease.ttl_ms)
         if self._permits:
-            server.add_member(self._restored, lease.token, 0)
+            server.add_member(self._restored, lease.token, lease.fencing_token)
             server.extend_ttl(self._restored, max(self._grace_end_ms - server.now_ms, 1))
+            for token, _ in self._list_restored()[: -self._permits]:
+                for key in (self._restored, self._lock, self._grants):
+                    server.remove_member(key, token)
+
+    def _list_restored(self) -> list[tuple[bytes, float]]:
+        """Return the restored holders that are still there, in the order of their grants."""
+        return [entry for entry in self._server.get_zset(self._restored) if self._is_live(entry[0])]
 
     def _is_live(self, token: bytes) -> bool:
         return self._server.get_zset(self._lock).scores.get(token, 0) > self._server.now_ms

@@ -25,7 +25,8 @@ function is_present()
   return get_expiry_ms(token) > now_ms and stored_fencing_token == fencing_token
 end
 
--- Only a holder that has restored its lease is known to be alive.
+-- Only a holder that has restored its lease is known to be alive. If there are too many of those,
+-- one had lost its permit without noticing, and that is most likely the earliest.
 local function are_permits_taken()
   if redis.call('ZCARD', restored_key) < permits then
     return false
@@ -45,6 +46,7 @@ function has_rival()
   end
   if permits then
     return are_permits_taken()
+      and not redis.call('ZRANGEBYSCORE', restored_key, 0, fencing_str, 'LIMIT', 0, 1)[1]
   end
   return excludes_others and newest_fencing_token > fencing_token
 end
@@ -61,7 +63,14 @@ function write_lease()
   end
   extend_ttl(grants_key, ttl_ms, ttl_str)
   if permits then
-    redis.call('ZADD', restored_key, 0, token)
+    local is_one_too_many = not redis.call('ZSCORE', restored_key, token) and are_permits_taken()
+    redis.call('ZADD', restored_key, fencing_str, token)
     extend_ttl(restored_key, math.max(grace_end_ms - now_ms, 1))
+    if is_one_too_many then
+      local earliest = redis.call('ZRANGE', restored_key, 0, 0)[1]
+      for _, key in ipairs({restored_key, lock_key, grants_key}) do
+        redis.call('ZREM', key, earliest)
+      end
+    end
   end
 end
