@@ -22,7 +22,8 @@ import asyncio, contextlib, os, signal
 from fastapi import FastAPI
 from aiodlock import LeaseLostError, LockClient
 
-locks = LockClient.from_url(os.environ["LOCK_URL"], request_timeout=30)
+# Without a grace period, restarting the server takes the lease from its holder.
+locks = LockClient.from_url(os.environ["LOCK_URL"], request_timeout=30, failover_grace=0)
 
 @contextlib.asynccontextmanager
 async def lifespan(app):
