@@ -189,6 +189,7 @@ CASES: dict[str, tuple[FactsMutator, FactsMutator]] = {
     "failover-grace": (with_fields(grace=GraceStatus(30, 0)), NO_CHANGE),
     "grace-period": (with_fields(grace=GraceStatus(30, 12)), with_fields(grace=GraceStatus(30, 0))),
     "async-replication": (with_replica(), NO_CHANGE),
+    "no-info": (with_fields(info_error="NOPERM"), NO_CHANGE),
     "clock-offset": (
         with_fields(clock=ClockOffset(1.1, 0.05)),
         with_fields(clock=ClockOffset(-1.1, 0.2)),
