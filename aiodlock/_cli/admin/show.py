@@ -21,7 +21,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         description="Show a lock's key, holders, remaining TTL, fencing token and queue of"
         " waiters. The output also says whether LockClient.once() has cached a result under the"
         " lock's name. For a Redlock quorum, it includes the lock's state on each node. This"
-        " command is read-only.",
+        " command changes no lock.",
         epilog="Exit codes: 0 on success, whether or not the lock is held; 64 for a usage error;"
         " 69 if the server is unreachable; 77 if permission is denied.",
     )
