@@ -15,6 +15,7 @@ LOCK_ONLY_EXCLUSIONS: Final = dict.fromkeys(
     [
         "ticket_transfers_lease_to_other_client",
         "once_shares_result_with_all_callers",
+        "once_passes_failed_run_to_newest_and_oldest_in_turn",
         "stale_downgrade_cannot_affect_next_writer",
     ],
     "the backend does not support `hand_over()`, `once()` or read-write locks",

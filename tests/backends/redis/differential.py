@@ -138,15 +138,15 @@ class Release(ScriptStep):
     token: str
     tombstone: bool = False
     by_other_client: bool = False
+    once_age_ms: int | None = None
 
     def call(self, harness: DifferentialHarness) -> ScriptCall:
         client = parse_client_id(TOKEN_A if self.by_other_client else self.token)
         tombstone = b"1" if self.tombstone else b"0"
-        return (
-            "release",
-            self.keys(),
-            [self.token.encode(), tombstone, CHANNEL_PREFIX, client.encode()],
-        )
+        args = [self.token.encode(), tombstone, CHANNEL_PREFIX, client.encode()]
+        if self.once_age_ms is not None:
+            args.append(b"%d" % self.once_age_ms)
+        return "release", self.keys(), args
 
 
 @dataclass(frozen=True)

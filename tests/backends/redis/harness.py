@@ -52,6 +52,7 @@ QUORUM_EXCLUSIONS: Final = dict.fromkeys(
         "release_hands_off_in_fifo_order",
         "ticket_transfers_lease_to_other_client",
         "once_shares_result_with_all_callers",
+        "once_passes_failed_run_to_newest_and_oldest_in_turn",
     ],
     "a quorum has no wait queue, and does not support hand_over() or once()",
 )

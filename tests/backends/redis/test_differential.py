@@ -71,6 +71,18 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
         DeleteKey(0, "lock"),
         Acquire(0, TOKEN_C, alive_ms=0),
     ],
+    # A failed `once` call that is younger than the first waiter, and one that is older.
+    *(
+        [
+            Acquire(0, TOKEN_A),
+            Acquire(0, TOKEN_B),
+            Acquire(0, TOKEN_C),
+            Sleep(0),
+            Release(0, TOKEN_A, once_age_ms=age_ms),
+            Inspect(0),
+        ]
+        for age_ms in (1, 3_600_000)
+    ),
     # With 51 dead waiters, a release leaves the lock free and a poll is told to retry.
     [
         Acquire(0, TOKEN_A),

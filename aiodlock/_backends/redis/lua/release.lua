@@ -12,6 +12,8 @@
 --   channel_prefix  as described in publish.lua
 --   own_client_id   the caller's client ID. If the lock is handed off to a waiter of the same
 --                   client, the client learns this from the reply, so no message is published.
+--   once_age_ms     passed only by a `once` call: how long ago it began. The newest waiter gets the
+--                   lock, unless the first waiter is older than the call (see OnceAcquisition).
 --
 -- Returns:
 --   {1, new lock value or nil}  Released. The value is nil unless a waiter got the lock.
@@ -20,6 +22,7 @@
 
 local lock_key, counter_key, queue_key, alive_key = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local token, tombstone_flag, channel_prefix, own_client_id = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
+local once_age_ms = ARGV[5]
 
 -- include truncate
 
@@ -78,13 +81,25 @@ local last_fencing_token = read_counter()
 
 -- include publish
 
--- Hand the lock off to the first waiter that has not expired. A long script would block the server,
+-- Return the waiter whose turn it is, or nil if the queue is empty.
+local function next_waiter()
+  local first = redis.call('ZRANGE', queue_key, 0, 0)[1]
+  if first and is_owned and once_age_ms then
+    local waited_us = now_us - tonumber(redis.call('ZSCORE', queue_key, first))
+    if waited_us <= once_age_ms * 1000 then
+      return redis.call('ZRANGE', queue_key, -1, -1)[1]
+    end
+  end
+  return first
+end
+
+-- Hand the lock off to the next waiter that has not expired. A long script would block the server,
 -- so check at most 50 waiters.
 --
 -- A deadline can be more than MAX_WAITER_TTL_MS away if the server's clock was set back, or missing
 -- if Redis evicted `alive_key`. In both cases, use a deadline of MAX_WAITER_TTL_MS from now.
 for _ = 1, 50 do
-  local head = redis.call('ZRANGE', queue_key, 0, 0)[1]
+  local head = next_waiter()
   -- If the fencing counter holds invalid data, no fencing token can be issued, so leave the lock
   -- free. Each waiter gets an "Invalid fencing counter" error the next time it polls.
   if not head or not last_fencing_token then
