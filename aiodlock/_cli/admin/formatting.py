@@ -392,7 +392,7 @@ def _build_holder_fields(record: HolderRecord) -> list[tuple[str, str]]:
     if is_ticket(record.value):
         holder += " (being transferred; waiting for another process to adopt it)"
     elif tokens.parse_tick(record.value) is not None:
-        holder += " (record of a completed cron run; the timestamp is its scheduled time in UTC)"
+        holder += " (record of a cron run; the timestamp is its scheduled time in UTC)"
     elif tokens.is_cooldown(record.value):
         holder += " (released; in cooldown until the TTL expires)"
     ttl = "none (never expires)" if record.ttl_left is None else format_duration(record.ttl_left)
