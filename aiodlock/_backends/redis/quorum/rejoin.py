@@ -1,0 +1,86 @@
+"""Notices when a disconnected node is back, so that the client can restore its leases there.
+
+The node may have restarted without its data. If the leases were restored only at their next planned
+extension, a second node could restart before then, and the two would form a majority for another
+client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from contextvars import Context
+from functools import partial
+from typing import Any, Final
+
+from ...._core import clock
+from ...._core.errors import TransientError
+from ..commands import ClientContext
+from ..inspection import InspectCall
+from .node import QuorumNode
+
+_PROBE_INTERVAL_S: Final = 0.25
+_PROBE_NAME: Final = "probe"  # Any response will do, even an error about this name.
+
+
+class RejoinMonitor:
+    """Probes the disconnected nodes for as long as the client may have a lease.
+
+    Args:
+        context: The client's keys.
+        request_timeout: The timeout of each probe, in seconds.
+        on_rejoined: Called when a disconnected node has responded.
+    """
+
+    def __init__(
+        self, context: ClientContext, request_timeout: float, on_rejoined: Callable[[], None]
+    ) -> None:
+        self._context = context
+        self._request_timeout = request_timeout
+        self._on_rejoined = on_rejoined
+        self._loop = asyncio.get_running_loop()
+        # The disconnected nodes, each with its unanswered probe, if any.
+        self._probes: dict[QuorumNode, asyncio.Future[Any] | None] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._leases_end_at = -math.inf
+        self._is_closed = False
+
+    def record_lease(self, ttl_ms: int) -> None:
+        """Record that a lease may last for another `ttl_ms`."""
+        self._leases_end_at = max(self._leases_end_at, clock.now() + ttl_ms / 1000)
+        self._schedule()
+
+    def record_disconnected(self, node: QuorumNode) -> None:
+        """Record that the connection to `node` was lost, or could not be opened."""
+        self._probes.setdefault(node)
+        self._schedule()
+
+    def close(self) -> None:
+        """Stop probing."""
+        self._is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        for probe in filter(None, self._probes.values()):
+            probe.cancel()
+
+    def _schedule(self) -> None:
+        if not self._probes or self._timer is not None or self._is_closed:
+            return
+        if clock.now() < self._leases_end_at:
+            self._timer = self._loop.call_later(_PROBE_INTERVAL_S, self._probe, context=Context())
+
+    def _probe(self) -> None:
+        self._timer = None
+        idle_nodes = [node for node, probe in self._probes.items() if probe is None]
+        for node in idle_nodes:
+            call = InspectCall(_PROBE_NAME, self._context.get_keys(_PROBE_NAME))
+            on_reply = partial(self._on_reply, node)
+            self._probes[node] = node.request(call, self._request_timeout, on_reply)
+
+    def _on_reply(self, node: QuorumNode, reply: object) -> None:
+        del self._probes[node]
+        if isinstance(reply, TransientError):
+            self.record_disconnected(node)
+        else:
+            self._on_rejoined()
