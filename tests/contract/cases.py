@@ -1181,6 +1181,47 @@ async def once_shares_result_with_all_callers(harness: BackendHarness) -> None:
     assert len(await harness.leftovers()) == 1
 
 
+@timed_case
+async def once_passes_failed_run_to_newest_and_oldest_in_turn(harness: BackendHarness) -> None:
+    """The newest caller has the most time left, and the oldest may have no deadline at all."""
+    clients = await new_client_pair(harness)
+    runners: list[int] = []
+    may_fail = asyncio.Event()
+
+    async def fail(number: int) -> None:
+        runners.append(number)
+        await may_fail.wait()
+        raise KeyError(number)
+
+    calls = []
+    for number in range(5):
+        work = clients[number % 2].once(lambda _: "a", result_ttl=20)(fail)
+        calls.append(asyncio.create_task(work(number)))
+        await wait_until(lambda: runners)
+        await wait_until(functools.partial(has_waiters, clients[0], number))
+        await asyncio.sleep(0.5)  # The server knows a call's age only to within a round trip.
+    may_fail.set()
+    await asyncio.gather(*calls, return_exceptions=True)
+    assert runners == [0, 4, 1, 3, 2]
+
+
+@contract_case
+async def job_cannot_acquire_its_own_lock(harness: BackendHarness) -> None:
+    """Every run would otherwise hang, time out or skip its work."""
+    clients = await new_client_pair(harness)
+    outcomes: list[object] = []
+
+    async def work() -> None:
+        for locks, wait_timeout in itertools.product(clients, (0, 20, None)):
+            try:
+                outcomes.append(await locks.lock("a").try_acquire(wait_timeout=wait_timeout))
+            except RuntimeError as error:
+                outcomes.append("already holds lock 'a'" in str(error))
+
+    await asyncio.wait_for(clients[0].run_job("a", work), HANG_TIMEOUT_S)
+    assert outcomes == [True] * 6
+
+
 @contract_case
 async def election_reports_leader_and_elects_successor(harness: BackendHarness) -> None:
     """`leader()` reports the current term, and the next term has a larger number."""
@@ -1433,6 +1474,8 @@ CANNOT_BE_STOLEN_REASON: Final = (
 SHARED_LOCK_EXCLUSIONS: Final = {
     "ticket_transfers_lease_to_other_client": "only plain locks support `hand_over()`",
     "once_shares_result_with_all_callers": "`once()` always uses a plain lock",
+    "once_passes_failed_run_to_newest_and_oldest_in_turn": "`once()` always uses a plain lock",
+    "job_cannot_acquire_its_own_lock": "`run_job()` always uses a plain lock",
     "shorter_job_interval_takes_effect": "`run_job()` always uses a plain lock",
     "cron_job_stores_no_more_after_many_ticks": "`run_job()` always uses a plain lock",
     "cron_tick_records_survive_a_crash_between_any_two_requests": "a record is a plain lock",
