@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import pickle
 import sqlite3
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import aiosqlite
 import asyncpg
@@ -19,6 +21,7 @@ import psycopg
 import pytest
 from sqlalchemy import create_engine, event
 from sqlalchemy.exc import DBAPIError, OperationalError
+from sqlalchemy.orm import Session
 
 from aiodlock import Lease, LockClient, LockError
 from aiodlock.fencing import Grant, SqlFence, StaleFenceError
@@ -479,13 +482,38 @@ async def test_sqlalchemy_begin_event_on_sqlite_is_supported(tmp_path: Path) -> 
 
 async def test_unsupported_connection_error_lists_supported_types(tmp_path: Path) -> None:
     engine = create_engine("sqlite://")
-    with engine.connect() as blocking:
-        for unsupported in (blocking, engine, "sqlite://", None, object()):
-            with pytest.raises(
-                TypeError, match=r"Pass a SQLAlchemy AsyncSession or .* sqlite3 connection; got"
-            ):
-                await fence.claim(unsupported, FIRST)
+    for unsupported in (engine, "sqlite://", None, object()):
+        with pytest.raises(
+            TypeError, match=r"Pass a SQLAlchemy AsyncSession or .* sqlite3 connection; got"
+        ):
+            await fence.claim(unsupported, FIRST)
     engine.dispose()
+
+
+async def test_blocking_connection_is_refused_without_await(locks: LockClient) -> None:
+    engine = create_engine("sqlite://")
+    async with locks.lock("n") as lease:
+        calls: list[Callable[[object], object]] = [
+            fence.create_tables,
+            lambda connection: fence.claim(connection, FIRST),
+            lambda connection: fence.check(connection, lease=FIRST),
+            lambda connection: fence.claim_once(connection=connection, name="a"),
+            lease.guard,
+        ]
+        with engine.connect() as connection, Session(engine) as session:
+            for call, blocking in itertools.product(calls, (connection, session)):
+                with pytest.raises(
+                    TypeError, match=r"is async, but got a blocking .* aiodlock.sync"
+                ):
+                    call(blocking)
+    engine.dispose()
+
+
+async def test_mocks_of_the_fence_are_async() -> None:
+    await mock.create_autospec(SqlFence, instance=True).claim(None, FIRST)
+    await mock.Mock(spec=SqlFence).check(None, FIRST)
+    with mock.patch.object(SqlFence, "claim_once", return_value=False):
+        assert not await fence.claim_once(None, "a")
 
 
 @pytest.mark.parametrize(
