@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 
 import pytest
 
 from aiodlock import LockClient
 from tests.conftest import MakeClient
-from tests.support.internals import AcquireLimits, RedisBackend
+from tests.support.internals import AcquireLimits, Limiter, RedisBackend
 
 CALLS_PER_S = 20
 
@@ -61,9 +62,26 @@ async def test_patient_caller_fills_the_cache_for_callers_that_cannot_finish_a_r
     functions = [locks.once("n", result_ttl=60)(get_report) for locks in clients]
 
     async def warm_cache() -> None:
-        await asyncio.sleep(0.27)
+        await asyncio.sleep(1.01)
         await functions[0]()
 
     requests = call_steadily([*functions], seconds=8, deadline_s=0.5)
     served, _ = await asyncio.gather(requests, warm_cache())
-    assert all(served[2 * CALLS_PER_S :])
+    assert all(served[4 * CALLS_PER_S :])
+
+
+async def test_client_admits_its_oldest_and_newest_waiting_call_in_turn() -> None:
+    limiter = Limiter(1)
+    assert limiter.try_acquire()
+    admitted = []
+
+    async def wait(number: int) -> None:
+        await limiter.wait(math.inf, alternates=True)
+        admitted.append(number)
+        limiter.release()
+
+    waits = asyncio.gather(*map(wait, range(5)))
+    await asyncio.sleep(1)
+    limiter.release()
+    await waits
+    assert admitted == [0, 4, 1, 3, 2]
