@@ -4,24 +4,36 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 
-from tests.support.servers.quorum import QuorumNodes, warm_up
+from tests.support.servers.quorum import QuorumNodes, open_nodes, warm_up
 from tests.support.timing import approx_s
+from tests.support.virtual.loop import VirtualLoop
+from tests.support.virtual.redis import VirtualServer
+
+
+@pytest.fixture
+async def quorum(virtual_loop: VirtualLoop) -> AsyncIterator[QuorumNodes]:
+    """Yield five virtual servers. The `nodes` fixture would move the tests to the deep tier."""
+    servers: list[Any] = [VirtualServer(virtual_loop) for _ in range(5)]
+    async with open_nodes(servers) as nodes:
+        yield nodes
 
 
 @pytest.mark.parametrize("fencing", [True, False])
 @pytest.mark.parametrize("downtime_s", [0, 1])
 async def test_lease_survives_empty_restarts_of_one_node_after_another(
-    nodes: QuorumNodes, fencing: bool, downtime_s: float
+    quorum: QuorumNodes, fencing: bool, downtime_s: float
 ) -> None:
     async with (
-        nodes.open_client(nodes=nodes.urls, fencing=fencing) as locks,
-        nodes.open_client(nodes=nodes.urls, fencing=fencing) as other,
+        quorum.open_client(nodes=quorum.urls, fencing=fencing) as locks,
+        quorum.open_client(nodes=quorum.urls, fencing=fencing) as other,
         locks.lock("n") as lease,
     ):
-        for server in nodes.servers[:3]:
+        for server in quorum.servers[:3]:
             await asyncio.sleep(1.5)
             server.kill()
             await asyncio.sleep(downtime_s)
@@ -31,49 +43,49 @@ async def test_lease_survives_empty_restarts_of_one_node_after_another(
 
 
 async def test_lease_is_restored_on_a_node_that_was_down_at_its_acquisition(
-    nodes: QuorumNodes,
+    quorum: QuorumNodes,
 ) -> None:
-    nodes.servers[0].kill()
-    async with nodes.open_client(nodes=nodes.urls) as locks, locks.lock("n"):
+    quorum.servers[0].kill()
+    async with quorum.open_client(nodes=quorum.urls) as locks, locks.lock("n"):
         await asyncio.sleep(2)
-        nodes.servers[0].restart()
+        quorum.servers[0].restart()
         await asyncio.sleep(0.5)
-        assert all(await nodes.get_values())
+        assert all(await quorum.get_values())
 
 
-async def test_lease_is_restored_after_its_first_ttl(nodes: QuorumNodes) -> None:
-    async with nodes.open_client(nodes=nodes.urls) as locks, locks.lock("n") as lease:
+async def test_lease_is_restored_after_its_first_ttl(quorum: QuorumNodes) -> None:
+    async with quorum.open_client(nodes=quorum.urls) as locks, locks.lock("n") as lease:
         await asyncio.sleep(62)
         await lease.extend()
-        nodes.servers[0].restart()
+        quorum.servers[0].restart()
         await asyncio.sleep(0.5)
-        assert all(await nodes.get_values())
+        assert all(await quorum.get_values())
 
 
-async def test_dead_node_causes_no_extra_requests_to_the_others(nodes: QuorumNodes) -> None:
-    async with nodes.open_client() as locks, locks.lock("n"):
+async def test_dead_node_causes_no_extra_requests_to_the_others(quorum: QuorumNodes) -> None:
+    async with quorum.open_client() as locks, locks.lock("n"):
         await asyncio.sleep(0.1)
-        before = nodes.script_call_counts()
-        nodes.servers[0].kill()
+        before = quorum.script_call_counts()
+        quorum.servers[0].kill()
         await asyncio.sleep(8)
-        assert nodes.script_call_counts()[1:] == before[1:]
+        assert quorum.script_call_counts()[1:] == before[1:]
 
 
-async def test_client_without_recent_leases_does_not_probe(nodes: QuorumNodes) -> None:
-    async with nodes.open_client() as locks:
+async def test_client_without_recent_leases_does_not_probe(quorum: QuorumNodes) -> None:
+    async with quorum.open_client() as locks:
         await warm_up(locks)
         await asyncio.sleep(31)
-        before = nodes.script_call_counts()
-        nodes.proxies[0].kill_connections()
+        before = quorum.script_call_counts()
+        quorum.proxies[0].kill_connections()
         await asyncio.sleep(5)
-        assert nodes.script_call_counts() == before
+        assert quorum.script_call_counts() == before
 
 
-async def test_unanswered_probe_does_not_delay_closing(nodes: QuorumNodes) -> None:
-    async with nodes.open_client() as locks:
+async def test_unanswered_probe_does_not_delay_closing(quorum: QuorumNodes) -> None:
+    async with quorum.open_client() as locks:
         await warm_up(locks)
-        nodes.proxies[0].kill_connections()
-        nodes.proxies[0].black_hole()
+        quorum.proxies[0].kill_connections()
+        quorum.proxies[0].black_hole()
         await asyncio.sleep(0.3)
         started_at = time.monotonic()
     assert time.monotonic() - started_at == approx_s(0)
