@@ -139,12 +139,15 @@ class Release(ScriptStep):
     tombstone: bool = False
     by_other_client: bool = False
     once_age_ms: int | None = None
+    in_grace_period: bool = False
 
     def call(self, harness: DifferentialHarness) -> ScriptCall:
         client = parse_client_id(TOKEN_A if self.by_other_client else self.token)
         tombstone = b"1" if self.tombstone else b"0"
         args = [self.token.encode(), tombstone, CHANNEL_PREFIX, client.encode()]
-        if self.once_age_ms is not None:
+        if self.in_grace_period:
+            args.append(b"g")
+        elif self.once_age_ms is not None:
             args.append(b"%d" % self.once_age_ms)
         return "release", self.keys(), args
 

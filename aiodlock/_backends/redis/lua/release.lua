@@ -12,8 +12,9 @@
 --   channel_prefix  as described in publish.lua
 --   own_client_id   the caller's client ID. If the lock is handed off to a waiter of the same
 --                   client, the client learns this from the reply, so no message is published.
---   once_age_ms     passed only by a `once` call: how long ago it began. The newest waiter gets the
---                   lock, unless the first waiter is older than the call (see OnceAcquisition).
+--   hand_off_rule   optional. "g" during the default grace period, to grant the lock to no waiter.
+--                   Otherwise, a `once` call passes how many ms ago it began. The newest waiter then
+--                   gets the lock, unless the first one is older than the call (see OnceAcquisition).
 --
 -- Returns:
 --   {1, new lock value or nil}  Released. The value is nil unless a waiter got the lock.
@@ -22,7 +23,9 @@
 
 local lock_key, counter_key, queue_key, alive_key = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local token, tombstone_flag, channel_prefix, own_client_id = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
-local once_age_ms = ARGV[5]
+local hand_off_rule = ARGV[5]
+local is_grace_period = hand_off_rule == 'g'
+local once_age_ms = hand_off_rule and tonumber(hand_off_rule)
 
 -- include truncate
 
@@ -75,6 +78,11 @@ end
 -- the next waiter should get the lock.
 if not is_owned and (value or type_error) then
   return type_error or {0, value}
+end
+
+if is_grace_period then
+  redis.call('DEL', lock_key)
+  return {is_owned and 1 or 2, false}
 end
 
 local last_fencing_token = read_counter()
