@@ -54,6 +54,7 @@ signals:
   If aiodlock is killed, the process group is killed too.
   If a signal interrupts COMMAND, the lock is kept for up to 20 s while the
   programs that COMMAND started exit. The process group is then killed.
+  On Linux, SIGKILL also reaches descendants in other groups, except daemons.
 
 exit codes:
   aiodlock normally exits with the exit code of COMMAND. If signal n ended
