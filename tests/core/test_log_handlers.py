@@ -18,7 +18,7 @@ from tests.backends.redis.harness import lock_key
 from tests.conftest import MakeClient
 from tests.integrations.fastapi_apps import asgi_client, create_app
 from tests.support.internals import _logs, background_loop
-from tests.support.polling import wait_for_cancellation
+from tests.support.polling import block_until, wait_for_cancellation
 from tests.support.proxy import ChaosProxy
 
 
@@ -187,7 +187,9 @@ def does_background_loop_survive(callback: Callable[[], None], *, debug: bool) -
         loop.call_soon(callback)
         has_survived: asyncio.Future[bool] = loop.create_future()
         loop.call_soon(has_survived.set_result, True)
-        return loop.run_until_complete(has_survived)
+        loop.run_until_complete(has_survived)
+        block_until(lambda: not loop.log_thread.is_busy)
+        return has_survived.result()
 
 
 def test_background_loop_survives_a_failing_callback(capsys: pytest.CaptureFixture[str]) -> None:
