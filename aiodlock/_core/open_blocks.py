@@ -41,6 +41,11 @@ def get_calling_generator() -> types.FrameType | None:
         frame = sys._getframe(2)  # noqa: SLF001 - a documented function
     except ValueError:  # There is no Python caller, as in an `atexit` handler.
         return None
+    return get_generator(frame)
+
+
+def get_generator(frame: types.FrameType) -> types.FrameType | None:
+    """Return `frame` if it belongs to a generator, and otherwise None."""
     return frame if frame.f_code.co_flags & _GENERATOR_FLAGS else None
 
 
