@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis, Sentinel
 
+from aiodlock import LeaseLostError
 from aiodlock.sync import Lease, LockClient
 from aiodlock.testing import LockServer
 from tests.support.polling import HANG_TIMEOUT_S, block_until, wait_until
@@ -174,6 +175,22 @@ def test_ctrl_c_leaves_no_waiter_and_no_lock(
         lock.acquire(wait_timeout=HANG_TIMEOUT_S)
     info = lock.inspect()
     assert (info.held, info.waiters) == (False, 0)
+
+
+def test_block_that_outlasts_close_keeps_its_lock_and_then_releases_it(
+    clients: dict[str, LockClient], urls: dict[str, str]
+) -> None:
+    with contextlib.ExitStack() as stack:
+        for url in urls.values():
+            closed = LockClient.from_url(url, ttl=TTL_S, request_timeout=HANG_TIMEOUT_S)
+            stack.enter_context(contextlib.suppress(LeaseLostError))
+            stack.enter_context(closed.lock("closed"))
+            closed.close()
+        time.sleep(3 * TTL_S)
+        for name in urls:
+            assert clients[name].lock("closed").inspect().held, name
+    for name in urls:
+        assert not clients[name].lock("closed").inspect().held, name
 
 
 def test_fork_and_exit_without_close(clients: dict[str, LockClient], urls: dict[str, str]) -> None:
