@@ -67,16 +67,24 @@ def _run(args: argparse.Namespace) -> int:
 
 
 async def _set_up(connection: Any) -> str | None:
-    """Create the tables and functions.
+    """Create the tables and functions, and print any privileges that this revokes.
 
     Returns:
         A comma-separated list of the roles that were granted access to the tables, or None if there
         are none. The list omits the current role, the tables' owner, and roles that cannot use the
         tables' schema.
     """
+    connection.add_log_listener(_print_revocation)
     await connection.execute(build_setup_sql())
     roles: str | None = await connection.fetchval(build_other_roles_sql(), ",".join(LOCK_TABLES))
     return roles
+
+
+def _print_revocation(_connection: object, notice: Any) -> None:
+    # A revocation can lock an application out, so `--quiet` does not hide it.
+    if notice.severity_en == "INFO" and notice.hint:
+        print(f"aiodlock: {escape_unprintable(notice.message)}", file=sys.stderr)
+        print(f"  {escape_unprintable(notice.hint)}", file=sys.stderr)
 
 
 def execute_sql(url: str, statements: str) -> str:
