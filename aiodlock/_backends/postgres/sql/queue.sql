@@ -214,30 +214,3 @@ BEGIN
   END LOOP;
   RETURN _notified;
 END $$;
-
--- After a `once` call that began _age_ms milliseconds ago has ended without a result, grant the
--- lock to the newest waiter, unless the first waiter is older than that call (see OnceAcquisition).
--- Return the notifications that were sent, or NULL if the lock was not granted.
-CREATE OR REPLACE FUNCTION aiodlock_v1_admit_newest_waiter(_name text, _age_ms int8)
-RETURNS text[] LANGUAGE plpgsql AS $$
-DECLARE
-  _newest aiodlock_waiter;
-  _value text;
-BEGIN
-  IF (aiodlock_v1_first_live_waiter(_name)).queued_at < aiodlock_v1_time_after(-_age_ms) THEN
-    RETURN NULL;
-  END IF;
-  SELECT * INTO _newest FROM aiodlock_waiter WHERE name = _name AND expires_at > clock_timestamp()
-  ORDER BY queue_order DESC LIMIT 1;
-  IF NOT FOUND THEN
-    RETURN NULL;
-  END IF;
-  -- The lease is short at first, as in aiodlock_v1_admit_waiters.
-  _value := aiodlock_v1_grant(
-    _name, _newest.token, least(_newest.expires_at, aiodlock_v1_time_after(6000)));
-  IF _value IS NULL THEN
-    RETURN NULL;
-  END IF;
-  PERFORM aiodlock_v1_remove_waiters(_name, _newest.token);
-  RETURN ARRAY[aiodlock_v1_notify(_value)];
-END $$;
