@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import functools
+import inspect
 import math
 import numbers
 import re
+import sys
 import warnings
 from datetime import timedelta
 from typing import Final, Literal, SupportsFloat, TypeVar
@@ -34,6 +38,15 @@ def describe_value(value: object, max_length: int = 200) -> str:
     if isinstance(value, str):
         return repr(value[:max_length])
     return text[:max_length]
+
+
+def is_async_function(function: object) -> bool:
+    """Return whether `function` is async, or is marked as async like the methods of `SqlFence`."""
+    if sys.version_info >= (3, 12):
+        return inspect.iscoroutinefunction(function)
+    while isinstance(function, functools.partial):
+        function = function.func
+    return asyncio.iscoroutinefunction(function)  # Only this version knows the mark.
 
 
 def to_plain_str(text: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import pickle
 import sqlite3
@@ -23,9 +24,9 @@ from sqlalchemy import create_engine, event
 from sqlalchemy.exc import DBAPIError, OperationalError
 from sqlalchemy.orm import Session
 
-from aiodlock import Lease, LockClient, LockError
+from aiodlock import Lease, LockClient, LockError, run_in_thread, sync
 from aiodlock.fencing import Grant, SqlFence, StaleFenceError
-from aiodlock.testing import postgres_server
+from aiodlock.testing import LockServer, postgres_server
 from tests.support.servers.sql import (
     POSTGRES_CONNECTIONS,
     SQLITE_CONNECTIONS,
@@ -507,6 +508,18 @@ async def test_blocking_connection_is_refused_without_await(locks: LockClient) -
                 ):
                     call(blocking)
     engine.dispose()
+
+
+async def test_methods_of_the_fence_count_as_async_functions(
+    locks: LockClient, server: LockServer
+) -> None:
+    for method in (fence.claim_once, functools.partial(fence.claim_once)):
+        with pytest.raises(TypeError, match="is async; await it"):
+            _ = await run_in_thread(method, None, "a")
+    locks.locked("n")(fence.claim_once)
+    blocking = sync.LockClient.from_url(server.url)
+    with pytest.raises(TypeError, match="cannot decorate"):
+        blocking.locked("n")(fence.claim_once)
 
 
 async def test_mocks_of_the_fence_are_async() -> None:
