@@ -1,37 +1,41 @@
 """Detects a job's function, or a partitioner's, that asks for the lock under which it runs.
 
 Only the function's own task is checked, and the threads that it awaits with `run_in_thread`. The
-function may not be waiting for a task that it has started, such as a shared worker.
+function may not be waiting for a task or thread that it has started, such as a shared worker.
 """
 
 from __future__ import annotations
 
+import contextlib
 import weakref
-from contextvars import Context, ContextVar, copy_context
+from collections.abc import Iterator
 from typing import Final
 
 from . import tokens
+from .background_loop import Caller, get_current_thread
 from .controller import LeaseController
-from .tasks import blocking_caller, get_current_owner
+from .tasks import get_current_owner
 
-_task_leases: Final[weakref.WeakKeyDictionary[object, LeaseController]] = (
+# The keys are tasks and threads. A context variable would be inherited by those that they start.
+_job_leases: Final[weakref.WeakKeyDictionary[object, LeaseController | None]] = (
     weakref.WeakKeyDictionary()
-)
-_thread_lease: Final[ContextVar[LeaseController | None]] = ContextVar(
-    "aiodlock job lease", default=None
 )
 
 
 def register_job_task(controller: LeaseController) -> None:
     """Record that the current task runs a job's function under this lease."""
-    _task_leases[get_current_owner()] = controller
+    _job_leases[get_current_owner()] = controller
 
 
-def copy_context_for_thread() -> Context:
-    """Return a copy of the current context, for a thread that the current task waits for."""
-    context = copy_context()
-    context.run(_thread_lease.set, _get_job_lease())
-    return context
+@contextlib.contextmanager
+def register_job_thread(controller: LeaseController | None) -> Iterator[None]:
+    """Record for the block that the job with this lease, if any, waits for this thread."""
+    thread = get_current_thread()
+    _job_leases[thread] = controller
+    try:
+        yield
+    finally:
+        del _job_leases[thread]
 
 
 def check_job_deadlock(current_value: str) -> None:
@@ -39,7 +43,7 @@ def check_job_deadlock(current_value: str) -> None:
 
     A timeout or a try-lock is no exception, because it would fail in every run.
     """
-    controller = _get_job_lease()
+    controller = get_job_lease()
     if controller is None or not controller.is_held:
         return
     if tokens.is_owned_by(current_value, controller.token):
@@ -49,8 +53,9 @@ def check_job_deadlock(current_value: str) -> None:
         )
 
 
-def _get_job_lease() -> LeaseController | None:
-    if blocking_caller.get() is not None:
-        return _thread_lease.get()
-    task = get_current_owner()
-    return None if task is None else _task_leases.get(task)
+def get_job_lease() -> LeaseController | None:
+    """Return the lease of the job that runs the caller, if any."""
+    owner = get_current_owner()
+    if isinstance(owner, Caller):
+        owner = owner.thread
+    return None if owner is None else _job_leases.get(owner)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import sys
+import threading
 
 import pytest
 
@@ -39,12 +41,19 @@ async def test_thread_of_a_job_cannot_acquire_its_lock(
             except RuntimeError as error:
                 outcomes.append("already holds lock 'n'" in str(error))
 
+    def start_worker() -> None:
+        # With `-X thread_inherit_context`, every thread gets such a copy.
+        worker = threading.Thread(target=contextvars.copy_context().run, args=(try_lock,))
+        worker.start()
+        worker.join()
+
     async def work() -> None:
         await run_in_thread(try_lock)
+        await run_in_thread(start_worker)
         await asyncio.create_task(run_in_thread(try_lock))  # This could be a shared worker.
 
     await locks.run_job("n", work)
-    assert outcomes == [True, None]
+    assert outcomes == [True, None, None]
 
 
 async def test_task_that_a_job_started_may_try_and_wait_for_its_lock(locks: LockClient) -> None:
