@@ -38,12 +38,30 @@ async def test_entry_in_its_own_task_is_refused_before_acquiring(
         assert await is_clean(redis)
 
 
-async def test_entry_of_a_lease_in_its_own_task_is_refused(locks: LockClient) -> None:
-    lease = await locks.lock("n").acquire()
+@pytest.mark.parametrize("reentrant", [False, True])
+async def test_entry_of_a_lease_in_its_own_task_is_refused_and_releases_it(
+    locks: LockClient, redis: Redis, reentrant: bool
+) -> None:
+    lease = await locks.lock("n", reentrant=reentrant).acquire()
     async with AsyncExitStack() as stack:
         with pytest.raises(RuntimeError, match="through gather"):
             await asyncio.gather(stack.enter_async_context(lease))
-        await stack.enter_async_context(lease)
+    assert lease.state == "released"
+    assert await is_clean(redis)
+
+
+@pytest.mark.parametrize("reentrant", [False, True])
+async def test_refused_entry_leaves_the_lease_to_an_enclosing_block(
+    locks: LockClient, redis: Redis, reentrant: bool
+) -> None:
+    lock = locks.lock("n", reentrant=reentrant)
+    async with lock as lease, AsyncExitStack() as stack:
+        if reentrant:
+            await lock.acquire()
+        with pytest.raises(RuntimeError, match="through gather"):
+            await asyncio.gather(stack.enter_async_context(lease))
+        assert lease.is_held
+    assert await is_clean(redis)
 
 
 async def test_block_that_is_entered_through_wait_for_never_outlives_its_lease(
