@@ -53,6 +53,19 @@ async def test_lease_is_restored_on_a_node_that_was_down_at_its_acquisition(
         assert all(await quorum.get_values())
 
 
+@pytest.mark.parametrize("fencing", [True, False])
+async def test_probing_resumes_with_the_next_lease(quorum: QuorumNodes, fencing: bool) -> None:
+    async with quorum.open_client(nodes=quorum.urls, fencing=fencing) as locks:
+        await warm_up(locks)
+        quorum.servers[0].kill()
+        await asyncio.sleep(2)
+        async with locks.lock("n"):
+            await asyncio.sleep(2)
+            quorum.servers[0].restart()
+            await asyncio.sleep(0.5)
+            assert all(await quorum.get_values())
+
+
 async def test_lease_is_restored_after_its_first_ttl(quorum: QuorumNodes) -> None:
     async with quorum.open_client(nodes=quorum.urls) as locks, locks.lock("n") as lease:
         await asyncio.sleep(62)
@@ -71,10 +84,11 @@ async def test_dead_node_causes_no_extra_requests_to_the_others(quorum: QuorumNo
         assert quorum.script_call_counts()[1:] == before[1:]
 
 
-async def test_client_without_recent_leases_does_not_probe(quorum: QuorumNodes) -> None:
+async def test_client_without_leases_does_not_probe(quorum: QuorumNodes) -> None:
     async with quorum.open_client() as locks:
-        await warm_up(locks)
-        await asyncio.sleep(31)
+        async with locks.lock("n", ttl=3600):
+            pass
+        await asyncio.sleep(1)
         before = quorum.script_call_counts()
         quorum.proxies[0].kill_connections()
         await asyncio.sleep(5)
@@ -84,8 +98,11 @@ async def test_client_without_recent_leases_does_not_probe(quorum: QuorumNodes) 
 async def test_unanswered_probe_does_not_delay_closing(quorum: QuorumNodes) -> None:
     async with quorum.open_client() as locks:
         await warm_up(locks)
+        lease = await locks.lock("n").acquire()
         quorum.proxies[0].kill_connections()
         quorum.proxies[0].black_hole()
         await asyncio.sleep(0.3)
+        await lease.release()
+        await asyncio.sleep(0.1)
         started_at = time.monotonic()
     assert time.monotonic() - started_at == approx_s(0)

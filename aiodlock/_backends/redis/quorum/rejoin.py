@@ -8,13 +8,11 @@ client.
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable
 from contextvars import Context
 from functools import partial
 from typing import Any, Final
 
-from ...._core import clock
 from ...._core.errors import TransientError
 from ..commands import ClientContext
 from ..inspection import InspectCall
@@ -25,30 +23,34 @@ _PROBE_NAME: Final = "probe"  # Any response will do, even an error about this n
 
 
 class RejoinMonitor:
-    """Probes the disconnected nodes for as long as the client may have a lease.
+    """Probes the disconnected nodes for as long as the client holds a lease.
 
     Args:
         context: The client's keys.
         request_timeout: The timeout of each probe, in seconds.
+        has_leases: Returns whether the client holds a lease.
         on_rejoined: Called when a disconnected node has responded.
     """
 
     def __init__(
-        self, context: ClientContext, request_timeout: float, on_rejoined: Callable[[], None]
+        self,
+        context: ClientContext,
+        request_timeout: float,
+        has_leases: Callable[[], bool],
+        on_rejoined: Callable[[], None],
     ) -> None:
         self._context = context
         self._request_timeout = request_timeout
+        self._has_leases = has_leases
         self._on_rejoined = on_rejoined
         self._loop = asyncio.get_running_loop()
         # The disconnected nodes, each with its unanswered probe, if any.
         self._probes: dict[QuorumNode, asyncio.Future[Any] | None] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._leases_end_at = -math.inf
         self._is_closed = False
 
-    def record_lease(self, ttl_ms: int) -> None:
-        """Record that a lease may last for another `ttl_ms`."""
-        self._leases_end_at = max(self._leases_end_at, clock.now() + ttl_ms / 1000)
+    def record_lease(self) -> None:
+        """Resume probing, because a lease was granted or extended."""
         self._schedule()
 
     def record_disconnected(self, node: QuorumNode) -> None:
@@ -67,11 +69,12 @@ class RejoinMonitor:
     def _schedule(self) -> None:
         if not self._probes or self._timer is not None or self._is_closed:
             return
-        if clock.now() < self._leases_end_at:
-            self._timer = self._loop.call_later(_PROBE_INTERVAL_S, self._probe, context=Context())
+        self._timer = self._loop.call_later(_PROBE_INTERVAL_S, self._probe, context=Context())
 
     def _probe(self) -> None:
         self._timer = None
+        if not self._has_leases():
+            return
         idle_nodes = [node for node, probe in self._probes.items() if probe is None]
         for node in idle_nodes:
             call = InspectCall(_PROBE_NAME, self._context.get_keys(_PROBE_NAME))
