@@ -45,13 +45,15 @@ def refuse_blocking_connection(method: _F) -> _F:
     Blocking code never awaits the method, so it would skip a check inside it, and the method too.
     """
 
+    alternative = "SqlFence" if method.__qualname__.startswith("SqlFence.") else "LockClient"
+
     @functools.wraps(method)
     def wrapper(self: object, connection: object, *args: object, **kwargs: object) -> Any:
         if is_instance(connection, *_BLOCKING_CONNECTIONS):
             raise TypeError(
                 f"{method.__qualname__}() is async, but got a blocking connection "
-                f"({connection.__class__.__qualname__}). Pass an async connection, or use the "
-                "class of the same name in aiodlock.sync."
+                f"({connection.__class__.__qualname__}). Pass an async connection, or use "
+                f"aiodlock.sync.{alternative}."
             )
         return method(self, connection, *args, **kwargs)
 

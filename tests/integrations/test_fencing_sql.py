@@ -503,8 +503,9 @@ async def test_blocking_connection_is_refused_without_await(locks: LockClient) -
         ]
         with engine.connect() as connection, Session(engine) as session:
             for call, blocking in itertools.product(calls, (connection, session)):
+                alternative = "LockClient" if call == lease.guard else "SqlFence"
                 with pytest.raises(
-                    TypeError, match=r"is async, but got a blocking .* aiodlock.sync"
+                    TypeError, match=rf"is async, but got a blocking .* aiodlock.sync.{alternative}"
                 ):
                     call(blocking)
     engine.dispose()

@@ -98,6 +98,7 @@ async def test_exit_in_a_thread_fails_the_run(
     await locks.run_job("n", work, retry=FAST_RETRY)
     assert len(runs) == 2
     assert f"Job 'n' failed: a thread called sys.exit({code})" in caplog.text
+    assert "except SystemExit as e: sys.exit(e.code)" in caplog.text
 
 
 @pytest.mark.realtime
@@ -145,6 +146,30 @@ async def work():
 
 async def main():
     signal.signal(signal.SIGINT, lambda *_: sys.exit(7))
+    async with LockClient.from_url("memory://") as locks:
+        await locks.run_job("n", work)
+
+try:
+    asyncio.run(main())
+except SystemExit as error:
+    print("exit", error.code)
+"""
+    _, output, _ = run_script(script)
+    assert "exit 7" in output
+
+
+def test_job_can_end_the_process_as_the_error_advises() -> None:
+    script = """
+import asyncio, sys
+from aiodlock import LockClient, run_in_thread
+
+async def work():
+    try:
+        await run_in_thread(sys.exit, 7)
+    except SystemExit as e:
+        sys.exit(e.code)
+
+async def main():
     async with LockClient.from_url("memory://") as locks:
         await locks.run_job("n", work)
 
