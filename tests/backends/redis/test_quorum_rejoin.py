@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.internals import QuorumBackend
 from tests.support.servers.quorum import QuorumNodes, open_nodes, warm_up
 from tests.support.timing import approx_s
 from tests.support.virtual.loop import VirtualLoop
@@ -95,14 +96,15 @@ async def test_client_without_leases_does_not_probe(quorum: QuorumNodes) -> None
         assert quorum.script_call_counts() == before
 
 
-async def test_unanswered_probe_does_not_delay_closing(quorum: QuorumNodes) -> None:
+async def test_unanswered_probe_does_not_delay_closing(
+    quorum: QuorumNodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The release of a real lease would wait for the silent node.
+    monkeypatch.setattr(QuorumBackend, "_has_leases", lambda _: True)
     async with quorum.open_client() as locks:
         await warm_up(locks)
-        lease = await locks.lock("n").acquire()
         quorum.proxies[0].kill_connections()
         quorum.proxies[0].black_hole()
         await asyncio.sleep(0.3)
-        await lease.release()
-        await asyncio.sleep(0.1)
         started_at = time.monotonic()
     assert time.monotonic() - started_at == approx_s(0)
