@@ -493,17 +493,18 @@ async def test_unsupported_connection_error_lists_supported_types(tmp_path: Path
 
 async def test_blocking_connection_is_refused_without_await(locks: LockClient) -> None:
     engine = create_engine("sqlite://")
-    async with locks.lock("n") as lease:
+    async with locks.lock("n") as lease, locks.multi_lock("a", "b") as leases:
         calls: list[Callable[[object], object]] = [
             fence.create_tables,
             lambda connection: fence.claim(connection, FIRST),
             lambda connection: fence.check(connection, lease=FIRST),
             lambda connection: fence.claim_once(connection=connection, name="a"),
             lease.guard,
+            leases.guard,
         ]
         with engine.connect() as connection, Session(engine) as session:
             for call, blocking in itertools.product(calls, (connection, session)):
-                alternative = "LockClient" if call == lease.guard else "SqlFence"
+                alternative = "LockClient" if call in (lease.guard, leases.guard) else "SqlFence"
                 with pytest.raises(
                     TypeError, match=rf"is async, but got a blocking .* aiodlock.sync.{alternative}"
                 ):
