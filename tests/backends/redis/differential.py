@@ -138,13 +138,18 @@ class Release(ScriptStep):
     token: str
     tombstone: bool = False
     by_other_client: bool = False
+    once_age_ms: int | None = None
     in_grace_period: bool = False
 
     def call(self, harness: DifferentialHarness) -> ScriptCall:
         client = parse_client_id(TOKEN_A if self.by_other_client else self.token)
         tombstone = b"1" if self.tombstone else b"0"
         args = [self.token.encode(), tombstone, CHANNEL_PREFIX, client.encode()]
-        return "release", self.keys(), [*args, b"1"] if self.in_grace_period else args
+        if self.in_grace_period:
+            args.append(b"g")
+        elif self.once_age_ms is not None:
+            args.append(b"%d" % self.once_age_ms)
+        return "release", self.keys(), args
 
 
 @dataclass(frozen=True)

@@ -44,7 +44,7 @@ def choose_call(rng: random.Random, suffixes: list[str], now_ms: int) -> Call:
     )
     others: list[Call] = [
         (f"{shared}acquire", lock_keys, [token, "700", "2000", "inbox:"]),
-        (f"{shared}release", lock_keys, [token, "0", "inbox:", "c", "1"]),
+        (f"{shared}release", lock_keys, [token, "0", "inbox:", "c", "g"]),
         ("keep_place", [KEYS.queue, KEYS.alive], [token]),
     ]
     if rng.random() < 0.02:

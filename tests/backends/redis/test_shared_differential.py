@@ -109,7 +109,7 @@ class Release(SharedScriptStep):
     def call(self, harness: DifferentialHarness) -> ScriptCall:
         client = parse_client_id(R1 if self.by_other_client else self.token)
         args = [self.token.encode(), self.how, CHANNEL_PREFIX, client.encode()]
-        return "shared_release", self.keys(), [*args, b"1"] if self.in_grace_period else args
+        return "shared_release", self.keys(), [*args, b"g"] if self.in_grace_period else args
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@
 --   channel_prefix  as described in publish.lua
 --   own_client_id   the caller's client ID. If the lock is handed off to a waiter of the same
 --                   client, the client learns this from the reply, so no message is published.
---   grace_flag      optional: 1 during the default grace period, to grant the lock to no waiter
+--   grace_flag      optional: g during the default grace period, to grant the lock to no waiter
 --
 -- Returns a list. The first item is 1 if the caller was a holder, else 0. The other items are the
 -- owner tokens of the waiters that the calling client must wake itself.
