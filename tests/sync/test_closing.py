@@ -95,3 +95,20 @@ async def test_closing_ends_with_the_lease_of_a_block_that_runs_on(make_client: 
     await asyncio.sleep(5)
     assert not is_closing()
     await worker
+
+
+@pytest.mark.usefixtures("as_blocking")
+@pytest.mark.parametrize(("max_hold", "count"), [(None, 1), (100, 1), (3, 0)])
+async def test_closing_warns_only_about_a_lock_that_stays_held(
+    make_client: MakeClient, caplog: pytest.LogCaptureFixture, max_hold: float | None, count: int
+) -> None:
+    closed = make_client()
+    worker = asyncio.create_task(work(closed, max_hold=max_hold))
+    await asyncio.sleep(1)
+    await closed.aclose()
+    await worker
+    warning = (
+        "The client was closed while lock 'a' was still in use, so the lock stays held until its "
+        "block exits"
+    )
+    assert [message for message in caplog.messages if "stays held" in message] == [warning] * count
