@@ -8,8 +8,9 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager
-from typing import Any
+from typing import Any, Literal
 
+import anyio
 import pytest
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, async_to_sync, sync_to_async
 
@@ -174,3 +175,67 @@ async def test_lost_lease_is_reported_without_waiting(locks: LockClient) -> None
     with pytest.raises(LeaseLostError):
         await request
     assert_elapsed(started_at)
+
+
+@pytest.mark.usefixtures("stuck_threads")
+async def test_nested_blocks_share_the_limit_and_warn_once(
+    locks: LockClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    with pytest.raises(TimeoutError):
+        async with django_request(), locks.lock("a"), locks.lock("b"), asyncio.timeout(1):
+            started_at = asyncio.get_running_loop().time()
+            await hang()
+    assert_elapsed(started_at, 21)
+    (warning,) = caplog.messages
+    assert warning.startswith("A sync_to_async() call under lock 'b' is still running 20 s after")
+
+
+@pytest.mark.usefixtures("stuck_threads")
+@pytest.mark.parametrize("on_lost", ["cancel", "raise"])
+@pytest.mark.parametrize("loss", ["max_hold", "deleted"])
+async def test_wait_ends_with_the_lease(
+    locks: LockClient, on_lost: Literal["cancel", "raise"], loss: str
+) -> None:
+    async def view() -> None:
+        lock = locks.lock("a", max_hold=5 if loss == "max_hold" else None, on_lost=on_lost)
+        with pytest.raises(TimeoutError):
+            async with django_request(), lock, asyncio.timeout(1):
+                await hang()
+        await asyncio.sleep(0.5)  # The loss must not cancel the code after the block.
+
+    started_at = asyncio.get_running_loop().time()
+    request = asyncio.create_task(view())
+    if loss == "deleted":
+        await asyncio.sleep(4.9)
+        await lose_lease(locks, "a")
+    await request
+    assert_elapsed(started_at, 5.5)
+
+
+@pytest.mark.usefixtures("stuck_threads")
+@pytest.mark.parametrize("library", ["asyncio", "anyio"])
+async def test_outer_timeout_does_not_swallow_a_cancellation_during_the_wait(
+    locks: LockClient, library: str
+) -> None:
+    async def save() -> None:
+        async with django_request(), locks.lock("a"):
+            await hang()
+
+    async def view() -> None:
+        if library == "anyio":
+            with anyio.move_on_after(1):
+                await save()
+        else:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(1):
+                    await save()
+        await asyncio.sleep(1)
+
+    started_at = asyncio.get_running_loop().time()
+    request = asyncio.create_task(view())
+    await asyncio.sleep(5)
+    request.cancel()
+    await asyncio.wait([request])
+    assert request.cancelled()
+    assert_elapsed(started_at, 21)
+    assert not (await locks.lock("a").inspect()).held
