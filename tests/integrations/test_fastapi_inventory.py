@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import socket
 from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 
 import aiohttp
@@ -26,8 +28,15 @@ ORDERS = ("lock-first", "session-first")
 PLACES = ("parameter", "route", "router")
 
 
+@pytest.fixture
+def listener() -> Iterator[socket.socket]:
+    """A socket for Uvicorn, whose workers report their startup before they start to listen."""
+    with socket.create_server(("127.0.0.1", 0), backlog=PURCHASES) as created:
+        yield created
+
+
 async def test_concurrent_purchases_sell_exactly_the_stock(
-    server: LockServer, redis: Redis, postgres: LockServer
+    server: LockServer, redis: Redis, postgres: LockServer, listener: socket.socket
 ) -> None:
     item_ids, pids = itertools.count(), set[int]()
 
@@ -52,16 +61,18 @@ async def test_concurrent_purchases_sell_exactly_the_stock(
     async with PostgresDatabase(postgres.url).admin() as admin:
         await admin.execute("CREATE DATABASE inventory")
     url = f"{postgres.url.rpartition('/')[0]}/inventory"
-    command = "uvicorn tests.integrations.inventory_worker:app --port 0 --workers 2 --no-access-log"
+    address = f"http://127.0.0.1:{listener.getsockname()[1]}"
+    fd = listener.fileno()
+    app = "tests.integrations.inventory_worker:app"
+    command = f"uvicorn {app} --fd {fd} --workers 2 --no-access-log"
     env = {"LOCK_SERVER": server.url, "DATABASE_URL": url}
     connector = aiohttp.TCPConnector(limit=PURCHASES, force_close=True)
     async with (
         PostgresDatabase(url).admin() as database,
-        PythonProcess("-m", *command.split(), env=env) as uvicorn,
+        PythonProcess("-m", *command.split(), env=env, pass_fds=(fd,)) as uvicorn,
         aiohttp.ClientSession(connector=connector) as http,
     ):
         await database.execute("CREATE TABLE item (id INT PRIMARY KEY, stock INT)")
-        address = (await uvicorn.expect_line("running on")).partition("running on ")[2].split()[0]
         for _ in range(2):
             await uvicorn.expect_line("Application startup complete")
         routes = ["/".join(parts) for parts in itertools.product(SESSIONS, ORDERS, PLACES)]

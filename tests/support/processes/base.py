@@ -34,9 +34,11 @@ class PythonProcess:
         cwd: Path = ROOT,
         env: Mapping[str, str] | None = None,
         stderr: int = STDOUT,
+        pass_fds: tuple[int, ...] = (),
     ) -> None:
         self._arguments = arguments
         self._stderr = stderr
+        self._pass_fds = pass_fds
         self._cwd = cwd
         self._env = {**os.environ, "PYTHONUNBUFFERED": "1", **(env or {})}
         self.lines: list[str] = []
@@ -51,6 +53,7 @@ class PythonProcess:
             stdin=DEVNULL,
             stdout=PIPE,
             stderr=self._stderr,
+            pass_fds=self._pass_fds,
             start_new_session=True,
         )
         return self
