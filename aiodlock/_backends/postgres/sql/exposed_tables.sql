@@ -10,7 +10,7 @@ WITH api_roles AS (
 )
 SELECT concat('REVOKE ALL ON ', full_name, ' FROM ', roles, ';') AS revocation,
   undo, full_name, relowner, old_comment
-FROM unnest(string_to_array('{tables}', ',')) AS tables (name)
+FROM unnest(string_to_array({tables}, ',')) AS tables (name)
   JOIN pg_class ON pg_class.oid = to_regclass(name),
   concat(CAST(relnamespace AS regnamespace), '.', quote_ident(relname)) AS full_name,
   obj_description(pg_class.oid, 'pg_class') AS old_comment,
