@@ -64,6 +64,18 @@ async def test_refused_entry_leaves_the_lease_to_an_enclosing_block(
     assert await is_clean(redis)
 
 
+async def test_refused_entry_removes_an_acquisition_that_is_older_than_the_enclosing_block(
+    locks: LockClient, redis: Redis
+) -> None:
+    lock = locks.lock("n", reentrant=True)
+    lease = await lock.acquire()
+    async with lock, AsyncExitStack() as stack:
+        with pytest.raises(RuntimeError, match="through gather"):
+            await asyncio.gather(stack.enter_async_context(lease))
+        assert lease.is_held
+    assert await is_clean(redis)
+
+
 async def test_block_that_is_entered_through_wait_for_never_outlives_its_lease(
     locks: LockClient,
 ) -> None:
