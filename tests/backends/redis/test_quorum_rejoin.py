@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from aiodlock import LeaseLostError
 from tests.support.internals import QuorumBackend
 from tests.support.servers.quorum import QuorumNodes, open_nodes, warm_up
 from tests.support.timing import approx_s
@@ -65,6 +66,23 @@ async def test_probing_resumes_with_the_next_lease(quorum: QuorumNodes, fencing:
             quorum.servers[0].restart()
             await asyncio.sleep(0.5)
             assert all(await quorum.get_values())
+
+
+async def test_lease_is_restored_for_a_block_that_outlasts_its_closing_client(
+    quorum: QuorumNodes,
+) -> None:
+    async with quorum.open_client(nodes=quorum.urls) as locks:
+        with pytest.raises(LeaseLostError, match="closed"):
+            async with locks.lock("n", on_lost="raise"):
+                closing = asyncio.ensure_future(locks.aclose())
+                await asyncio.sleep(1)
+                quorum.servers[0].kill()
+                await asyncio.sleep(1)
+                quorum.servers[0].restart()
+                await asyncio.sleep(0.5)
+                values = await quorum.get_values()
+        await closing
+    assert all(values)
 
 
 async def test_lease_is_restored_after_its_first_ttl(quorum: QuorumNodes) -> None:
