@@ -266,11 +266,11 @@ async def test_uncovered_cluster_slot_is_reported() -> None:
 # Permissions
 
 
-async def test_user_with_minimal_permissions_passes(server: LockServer) -> None:
+async def test_user_with_minimal_permissions_lacks_only_info(server: LockServer) -> None:
     """Facts that the user may not read are reported as unavailable."""
     async with create_acl_user(server, *MINIMAL_PERMISSIONS) as user:
         result = await run_doctor(user.url(server))
-    assert (result.code, result.kinds) == (0, {"check-skipped"})
+    assert (result.code, result.kinds) == (1, {"check-skipped", "no-info"})
     assert result.ok.keys() == {"server", "clock", "permissions", "notifications", "latency"}
     assert re.fullmatch(r"(Valkey|Redis) \d+\.\d+\.\d+ standalone", result.ok["server"])
     assert "INFO" in result.output
@@ -283,7 +283,7 @@ async def test_settings_are_read_with_config_get_if_info_is_denied() -> None:
         create_acl_user(server, "+@all", "~*", "&*", "-info") as user,
     ):
         result = await run_doctor(user.url(server))
-    assert (result.code, result.kinds) == (2, {*CACHE_FINDINGS, "check-skipped"})
+    assert (result.code, result.kinds) == (2, {*CACHE_FINDINGS, "check-skipped", "no-info"})
     assert result.bad["check-skipped"].startswith("memory use, replicas, connections")
 
 
@@ -348,8 +348,8 @@ async def test_missing_cluster_permissions_are_reported() -> None:
     assert without.bad["missing-permissions"] == "missing: +cluster|slots"
     assert without.bad["asking-denied"] == "missing: +asking"
     assert without.bad["broadcast-notifications"] == "cannot run SPUBLISH, SSUBSCRIBE, SUNSUBSCRIBE"
-    assert (with_.code, with_.kinds) == (0, {"check-skipped"})
-    assert (single_node.code, single_node.kinds) == (0, {"check-skipped"})
+    assert (with_.code, with_.kinds) == (1, {"check-skipped", "no-info"})
+    assert (single_node.code, single_node.kinds) == (1, {"check-skipped", "no-info"})
 
 
 async def _is_cluster_ok(server: LockServer) -> bool:
