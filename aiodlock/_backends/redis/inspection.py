@@ -25,11 +25,13 @@ from .connection.protocol import (
     parse_pttl,
     translate_connect_error,
 )
+from .connection.record import RECORD_REQUIRED
 from .connection.router import CLUSTER_NODE_MESSAGE, ConnectionRouter
+from .eviction import EvictionState
 from .keys import LockKeys, build_keys, escape_glob, parse_lock_name
 from .url import RedisUrl
 
-INSPECT: Final = LuaScript("inspect")
+INSPECT: Final = LuaScript("inspect", prelude="record_check")
 INSPECT_GRACE: Final = LuaScript("grace_inspect", min_reply_length=2)
 
 # The COUNT argument for SCAN. With this value, each call blocks the server for about 0.2 ms.
@@ -44,11 +46,15 @@ _DEFAULT_WAITER_TTL_S: Final = 6.0
 class InspectCall(SimpleScriptCall):
     """Reads a lock's holders and waiter count, and optionally the individual waiters."""
 
+    checks_for_record = True
+
     def __init__(self, name: str, keys: LockKeys, *, include_waiters: bool = False) -> None:
         waiters_flag = "1" if include_waiters else "0"
         super().__init__(INSPECT, name, [*keys, keys.grants, keys.result], waiters_flag)
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
+        if reply == RECORD_REQUIRED:
+            return True
         # A faulty proxy can deliver the reply from another script, which may happen to have a valid
         # length. To help detect that, also check that the third item (the key type) is a string.
         item_count = len(reply) - _HEADER_LENGTH
@@ -165,7 +171,7 @@ def describe_node_status(vote: LockSnapshot | Exception) -> str:
 
 @dataclass(frozen=True, slots=True)
 class RedisServer:
-    """The connection details of a server or cluster, for diagnostics.
+    """What the backends of one client know about a server or cluster.
 
     Attributes:
         label: The address to show in errors, without credentials.
@@ -174,6 +180,7 @@ class RedisServer:
 
     label: str
     url: RedisUrl | None = field(repr=False)
+    eviction: EvictionState = field(repr=False)
 
 
 async def scan_names(

@@ -1,0 +1,21 @@
+-- Remove a lock's entries from its slot's record (see record.lua), without touching any other key.
+--
+-- While Redis Cluster moves a hash slot, the server can reject scripts that use several keys. A
+-- client then ends its lease without the record, which must not bring the lease back afterward.
+--
+-- KEYS:
+--   record_key  zset
+-- ARGV:
+--   lock_key
+--
+-- Returns {1}.
+
+local record_key = KEYS[1]
+local lock_key = ARGV[1]
+
+-- include record_entries
+
+for _, entry in ipairs(find_entries(record_key, format_lock(lock_key))) do
+  remove_entry(record_key, entry)
+end
+return {1}
