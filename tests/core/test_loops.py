@@ -213,5 +213,5 @@ def test_smoke_lifecycle_gives_the_same_results_in_process(server: LockServer) -
     """Run the smoke program's steps without any flags. No lock remains afterwards."""
     assert asyncio.run(run_lifecycle(server.url)) == EXPECTED_RESULTS
     with BlockingRedis.from_url(server.url) as admin:
-        keys = [key for key in admin.keys() if b":revoked:" not in key]  # noqa: SIM118
-        assert keys == [counter_key("life").encode()]
+        (revoked_key,) = admin.keys("aiodlock:{life}:revoked:*")  # It records the `break_lock()`.
+        assert set(admin.keys()) == {counter_key("life").encode(), revoked_key}

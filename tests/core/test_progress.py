@@ -394,8 +394,10 @@ async def test_client_follows_its_address_to_the_new_primary(
             new_primary.data = server.data
             proxy.server_port = new_primary.port
             server.script_error = error
-            async with asyncio.timeout(0.2 if is_redlock else 0.2 + GRACE_PERIOD_S):
+            grace_s = 0 if is_redlock else GRACE_PERIOD_S
+            with traffic.Stopwatch() as watch:
                 await use(client.lock("a"))
+            assert grace_s <= watch.elapsed_s < grace_s + 0.2
             await asyncio.sleep(0.1)
             others[0].kill()  # Redlock now needs the node that moved.
             await asyncio.sleep(4)
