@@ -132,51 +132,42 @@ async def test_job_can_catch_the_exit_of_its_thread(locks: LockClient) -> None:
     assert codes == [2]
 
 
-def test_exit_from_a_signal_handler_during_a_run_ends_the_process() -> None:
-    script = """
+def assert_job_exits_with_7(definitions: str) -> None:
+    """Run the function `work` from `definitions` as a job, in a new process."""
+    script = f"""
 import asyncio, signal, sys
-from aiodlock import LockClient
+from aiodlock import LockClient, run_in_thread
+{definitions}
+async def main():
+    async with LockClient.from_url("memory://", request_timeout=30) as locks:
+        await locks.run_job("n", work)
 
+try:
+    asyncio.run(main())
+except SystemExit as error:
+    print("exit", error.code)
+"""
+    _, output, _ = run_script(script)
+    assert "exit 7" in output
+
+
+def test_exit_from_a_signal_handler_during_a_run_ends_the_process() -> None:
+    assert_job_exits_with_7("""
+signal.signal(signal.SIGINT, lambda *_: sys.exit(7))
 runs = []
 
 async def work():
     runs.append(1)
     if len(runs) == 1:
         signal.raise_signal(signal.SIGINT)
-
-async def main():
-    signal.signal(signal.SIGINT, lambda *_: sys.exit(7))
-    async with LockClient.from_url("memory://") as locks:
-        await locks.run_job("n", work)
-
-try:
-    asyncio.run(main())
-except SystemExit as error:
-    print("exit", error.code)
-"""
-    _, output, _ = run_script(script)
-    assert "exit 7" in output
+""")
 
 
 def test_job_can_end_the_process_as_the_error_advises() -> None:
-    script = """
-import asyncio, sys
-from aiodlock import LockClient, run_in_thread
-
+    assert_job_exits_with_7("""
 async def work():
     try:
         await run_in_thread(sys.exit, 7)
     except SystemExit as e:
         sys.exit(e.code)
-
-async def main():
-    async with LockClient.from_url("memory://") as locks:
-        await locks.run_job("n", work)
-
-try:
-    asyncio.run(main())
-except SystemExit as error:
-    print("exit", error.code)
-"""
-    _, output, _ = run_script(script)
-    assert "exit 7" in output
+""")

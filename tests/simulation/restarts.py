@@ -16,17 +16,11 @@ from typing import Any, Final
 
 from aiodlock import LeaseLostError, Lock, LockClient, LostReason
 from tests.simulation.config import SimulationConfig
+from tests.simulation.failovers import RestoringSimulation
 from tests.simulation.faults import FAULTS, FaultInjector
-from tests.simulation.scenario import Simulation
 from tests.simulation.scheduler import SINGLE_SERVER
-from tests.simulation.shared_locks import (
-    HoldInterval,
-    PassiveChecker,
-    SharedLockProcess,
-    check_holder_limits,
-)
+from tests.simulation.shared_locks import SharedLockProcess, check_holder_limits
 from tests.simulation.workload import create_redis
-from tests.support.internals import get_controller
 
 _RESTARTS: Final = ("crash", "crash_empty", "failover", "restart_from_snapshot")
 # A step of the server's clock can break any lock.
@@ -142,10 +136,10 @@ class RestartProcess(SharedLockProcess):
         return rng.choice((0.05, 1.0, 8.0)) * rng.random()
 
 
-class RestartSimulation(Simulation):
-    checker_class = PassiveChecker
+class RestartSimulation(RestoringSimulation):
     injector_class = RestartInjector
-    processes: list[RestartProcess]  # type: ignore[assignment]
+    process_class = RestartProcess
+    processes: Sequence[RestartProcess]
 
     def __init__(self, seed: int, config: SimulationConfig, rng: random.Random) -> None:
         self._permits = rng.choice((None, 1, 2))
@@ -194,19 +188,6 @@ class RestartSimulation(Simulation):
         self._ended.clear()
         self._restored.clear()
 
-    def _create_process(self, n: int, rng: random.Random) -> RestartProcess:
-        return RestartProcess(
-            self.add_host(f"h{n}", rng),
-            self.checker,
-            self.config.options,
-            random.Random(rng.random()),
-            permits=self._permits,
-            tasks=self.config.tasks[n],
-        )
-
-    def _list_holds(self) -> list[HoldInterval]:
-        return [hold for process in self.processes for hold in process.holds]
-
     def _has_lease(self, key: bytes, token: bytes) -> bool:
         stored = self._model.dump().get(key)
         if stored is None:
@@ -248,9 +229,7 @@ class RestartSimulation(Simulation):
         if self._was_present:
             return
         self.scheduler.record("restored", token.decode())
-        holds = [hold for hold in self._list_holds() if hold.lease.owner_token == token.decode()]
-        deadlines = (hold.host.to_true_time(get_controller(hold.lease).deadline) for hold in holds)
-        if token in self._ended or max(deadlines, default=math.inf) < self.scheduler.now:
+        if token in self._ended or self._has_expired(token):
             self.scheduler.report_violation("revived", f"{token.decode()} had already ended")
         if token in self._granted or key in self._granted_locks:
             self.scheduler.report_violation(
