@@ -16,13 +16,25 @@ RECORD_REQUIRED: Final = [-1]
 """The reply of `record_check.lua` to a client that must repeat its call with the record."""
 
 _FORGET: Final = LuaScript("record_forget")
-# The names of the scripts that read or write a lock's key. The two discard scripts are missing,
-# because they must use only one key.
-_WRAPPED_SCRIPTS: Final = frozenset({
-    "acquire", "adopt", "confirm", "extend", "hand_over", "inspect", "release",
-    "release_with_cooldown", "restore", "run_once", "shared_acquire", "shared_confirm",
-    "shared_extend", "shared_release", "store_result",
-})  # fmt: skip
+# The wrapper for each script that reads or writes a lock's key, by name. The two discard scripts
+# have none, because they must use only one key.
+_WRAPPERS: Final = {
+    "acquire": "record_acquire",
+    "adopt": "record",
+    "confirm": "record",
+    "extend": "record_extend",
+    "hand_over": "record",
+    "inspect": "record_inspect",
+    "release": "record_release",
+    "release_with_cooldown": "record",
+    "restore": "record",
+    "run_once": "record",
+    "shared_acquire": "record_acquire",
+    "shared_confirm": "record",
+    "shared_extend": "record",
+    "shared_release": "record_release",
+    "store_result": "record",
+}
 _EXTEND_SCRIPTS: Final = frozenset({"extend", "shared_extend"})
 _MOVABLE_SCRIPTS: Final = _EXTEND_SCRIPTS | {"hand_over", "release_with_cooldown"}
 
@@ -39,17 +51,11 @@ class LeaseRecord:
 
     def wrap(self, call: ScriptCall, request: Request) -> Request:
         """Return the request to send in place of `request`."""
-        if call.skips_record or call.script.name not in _WRAPPED_SCRIPTS:
+        if call.skips_record or call.script.name not in _WRAPPERS:
             return request
         names = call.get_names()
         packed_keys = b"".join([_pack_keys(self._get_keys(name)) for name in names])
-        return request.wrap(
-            _wrap_script(request.script),
-            key_count=4 * len(names),
-            packed_keys=packed_keys,
-            arg_count=2,
-            packed_args=_pack_trailing_args(len(names), call.script.name == "inspect"),
-        )
+        return request.wrap(_wrap_script(request.script), 4 * len(names), packed_keys)
 
     def build_forget_call(self, call: ScriptCall) -> ScriptCall | None:
         """Return the call that removes a lock from the record, unless `call` only extends it."""
@@ -68,16 +74,11 @@ def can_skip_record(call: ScriptCall) -> bool:
 def _wrap_script(script: LuaScript) -> LuaScript:
     if script.name == "inspect":
         script = LuaScript(script.name)  # Leave out `record_check.lua`.
-    return LuaScript("record", main=script)
+    return LuaScript(_WRAPPERS[script.name], main=script)
 
 
-# The next two functions are cached because they run for every request, usually with the same input.
+# The result is cached because this runs for every request, usually with the same input.
 @functools.lru_cache(maxsize=1024)
 def _pack_keys(keys: LockKeys) -> bytes:
     # The lock's own key stays first, because a proxy routes a script by its first key.
     return pack_args(keys.lock, keys.grants, keys.fence, keys.record)
-
-
-@functools.lru_cache(maxsize=128)
-def _pack_trailing_args(lock_count: int, is_read_only: bool) -> bytes:
-    return pack_args(str(lock_count), "1" if is_read_only else "0")

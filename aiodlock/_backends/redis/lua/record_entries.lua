@@ -1,39 +1,31 @@
--- Functions for a hash slot's record of leases (see record.lua). This file is not a standalone
--- script: other scripts include it.
+-- Functions for one lock's entries in the record of leases (see record.lua). This file is not a
+-- standalone script. The including script must define `lock_key` and `record_key`.
 --
 -- The record is a zset whose scores are all 0, so it is sorted by text. A lease has two members:
---   "<length of the lock key>:<lock key><lease> <expiry time>"  the entry, which is found by lock
---   "!<expiry time><entry>"                                     an index by expiry time
--- <lease> is "<owner token>/<fencing token>", followed by "+" for a downgraded writer. The expiry
--- time is in ms, and has 16 digits.
+--   "<length of the lock key>:<lock key><owner token>/<fencing token><type><expiry time>"
+--       The entry. <type> is "e" for an exclusive lock, "d" for a downgraded writer, and "s" for any
+--       other shared lock. The expiry time is in ms, and has 16 digits.
+--   "!<expiry time><entry>"
+--       An index by expiry time.
 
-local function format_lock(lock_key)
-  return #lock_key .. ':' .. lock_key
+local lock_prefix = string.format('%d:', #lock_key) .. lock_key
+
+-- Return up to `limit_str` entries that start with `prefix`, or all of them for '-1'.
+local function find_entries(prefix, limit_str)
+  local min, max = '[' .. prefix, '(' .. prefix .. '~'
+  return redis.call('ZRANGE', record_key, min, max, 'BYLEX', 'LIMIT', '0', limit_str)
 end
 
-local function find_entries(record_key, prefix)
-  return redis.call('ZRANGE', record_key, '[' .. prefix, '(' .. prefix .. '~', 'BYLEX')
+local function is_entry_of(entry, owner)
+  return string.sub(entry, #lock_prefix + 1, #lock_prefix + #owner + 1) == owner .. '/'
 end
 
-local function remove_entry(record_key, entry)
+local function remove_entry(entry)
   redis.call('ZREM', record_key, entry, '!' .. string.sub(entry, -16) .. entry)
 end
 
-local function add_entry(record_key, lock_prefix, lease, expires_at_ms)
+local function add_entry(lease_value, lease_type, expires_at_ms)
   local expiry_str = string.format('%016.0f', expires_at_ms)
-  local entry = lock_prefix .. lease .. ' ' .. expiry_str
-  local index = '!' .. expiry_str .. entry
-  if type(redis.pcall('ZADD', record_key, '0', entry, '0', index)) == 'table' then
-    -- A server that is out of memory rejects ZADD, unless the script has already run a write command.
-    remove_entry(record_key, entry)
-    redis.call('ZADD', record_key, '0', entry, '0', index)
-  end
-end
-
--- A call that can add a lease first removes up to 10 expired ones, which bounds the record's size.
-local function remove_expired_entries(record_key, now_ms)
-  local max_index = string.format('(!%016.0f', now_ms)
-  for _, index in ipairs(redis.call('ZRANGE', record_key, '-', max_index, 'BYLEX', 'LIMIT', 0, 10)) do
-    remove_entry(record_key, string.sub(index, 18))
-  end
+  local entry = lock_prefix .. lease_value .. lease_type .. expiry_str
+  redis.call('ZADD', record_key, '0', entry, '0', '!' .. expiry_str .. entry)
 end

@@ -15,7 +15,7 @@ local lock_key = ARGV[1]
 
 -- include record_entries
 
-for _, entry in ipairs(find_entries(record_key, format_lock(lock_key))) do
-  remove_entry(record_key, entry)
+for _, entry in ipairs(find_entries(lock_prefix, '-1')) do
+  remove_entry(entry)
 end
 return {1}

@@ -1,12 +1,12 @@
--- The part of record.lua that writes a lock back from its `entries`, and removes those that are no
--- longer valid. `value` is false if the lock key is missing. Otherwise, only the grants key is.
--- This file is not a standalone script.
+-- The part of record_recover.lua that writes a lock back from its entries, and removes those that
+-- are no longer valid. This file is not a standalone script.
 
+-- include clock
 -- include extend_ttl
 -- include read_info
 
 -- Return whether a key that was written at `time_us` cannot have been evicted, and so was deleted on
--- purpose. The count of evictions covers only this process, and only while it is the key's primary.
+-- purpose. The server counts only its own evictions, since it started.
 local function is_eviction_ruled_out(time_us)
   if not string.find(read_info('stats'), '\nevicted_keys:0\r', 1, true) then
     return false
@@ -14,57 +14,63 @@ local function is_eviction_ruled_out(time_us)
   local server_info = read_info('server')
   local now_s = tonumber(string.match(server_info, '\nserver_time_usec:(%d+)%d%d%d%d%d%d'))
   local uptime_s = tonumber(string.match(server_info, '\nuptime_in_seconds:(%d+)'))
-  return now_s and uptime_s and time_us >= (now_s - uptime_s) * 1000000
-    and string.find(server_info, '_mode:standalone', 1, true)
-    and string.find(read_info('replication'), '\nsecond_repl_offset:-1', 1, true)
+  local was_running = now_s and uptime_s and time_us >= (now_s - uptime_s) * 1000000
+  local is_standalone = string.find(server_info, '_mode:standalone', 1, true)
+  local was_promoted = not string.find(read_info('replication'), '\nsecond_repl_offset:-1', 1, true)
+  return was_running and is_standalone and not was_promoted
 end
 
-local leases = {}
-for n, entry in ipairs(entries) do
-  local owner, fencing_str, downgrade_mark, expiry_str =
-    string.match(entry, '^([^/]+)/(%d+)(%+?) 0*(%d+)$', #format_lock(lock_key) + 1)
-  local kind, permits = string.match(owner, ':%d+([rws])(%d*)$')
-  local is_reader = kind == 'r' or downgrade_mark == '+'
-  leases[n] = {
+local function parse_entry(entry)
+  local owner, fencing_str, lease_type, expiry_str =
+    string.match(entry, '^([^/]+)/(%d+)(%a)0*(%d+)$', #lock_prefix + 1)
+  local is_reader = lease_type == 'd' or (lease_type == 's' and string.sub(owner, -1) == 'r')
+  return {
     entry = entry,
     owner = owner,
     fencing_str = fencing_str,
     fencing_token = tonumber(fencing_str),
+    type = lease_type,
     expiry_str = expiry_str,
-    is_shared = kind ~= nil,
-    is_downgraded = downgrade_mark == '+',
-    max_holders = is_reader and math.huge or tonumber(permits or '') or 1,
+    max_holders = is_reader and math.huge or tonumber(string.match(owner, ':%d+s(%d+)$') or 1),
   }
 end
 
 local function write_lease(lease, ttl_ms)
   local ttl_str = string.format('%.0f', ttl_ms)
-  -- A server that is out of memory rejects SET and ZADD, unless the script has already run a write
-  -- command.
-  redis.call('ZREM', record_key, '')
-  if not lease.is_shared then
+  if lease.type == 'e' then
     redis.call('SET', lock_key, lease.owner .. '/' .. lease.fencing_str, 'PX', ttl_str)
     return
   end
   redis.call('ZADD', lock_key, 'NX', lease.expiry_str, lease.owner)
   redis.call('ZADD', grants_key, lease.fencing_str, lease.owner)
-  if lease.is_downgraded then
+  if lease.type == 'd' then
     redis.call('ZADD', grants_key, 0, '+' .. lease.owner)
   end
   extend_ttl(lock_key, ttl_ms, ttl_str)
   extend_ttl(grants_key, ttl_ms, ttl_str)
 end
 
+local leases = {}
+for n, entry in ipairs(find_entries(lock_prefix, '-1')) do
+  leases[n] = parse_entry(entry)
+end
 -- The record can list a holder that was removed without it, as after a failover to outdated data.
 -- A later grant that had no room for such a holder proves that it has left, so start at the newest.
 table.sort(leases, function(first, second) return first.fencing_token > second.fencing_token end)
+
+local _, now_ms = read_clock()
 local was_deleted = is_eviction_ruled_out(leases[#leases].fencing_token)
+-- The two keys of a read-write lock or a semaphore are evicted separately.
+local has_lock_key = redis.call('EXISTS', lock_key) == 1
 local max_holders = math.huge
 local holder_count = 0
+-- A server that is out of memory rejects SET and ZADD, unless the script has already run a write
+-- command.
+redis.call('ZREM', record_key, '')
 for _, lease in ipairs(leases) do
   local ttl_ms = lease.expiry_str - now_ms
   local is_held = ttl_ms > 0 and not was_deleted
-  if is_held and value then
+  if is_held and has_lock_key then
     is_held = tonumber(redis.pcall('ZSCORE', lock_key, lease.owner))
   elseif is_held then
     max_holders = math.min(max_holders, lease.max_holders)
@@ -74,6 +80,6 @@ for _, lease in ipairs(leases) do
     write_lease(lease, ttl_ms)
     holder_count = holder_count + 1
   else
-    remove_entry(record_key, lease.entry)
+    remove_entry(lease.entry)
   end
 end

@@ -1,0 +1,28 @@
+-- record.lua for acquire.lua and shared_acquire.lua, with a fast path for a free lock.
+
+local lock_key, grants_key, counter_key, record_key = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
+local token, downgrade_flag = ARGV[1], ARGV[5]
+
+-- include record_entries
+-- include record_recover
+
+local reply = main({(table.unpack or unpack)(KEYS, 5)})
+
+local is_new_lease = reply[1] == 1 and reply[4] == 0
+if is_new_lease and not first_entry and not downgrade_flag then
+  -- include clock
+  local _, now_ms = read_clock()
+  local fencing_str = string.format('%.0f', reply[2])
+  local is_shared = string.find(token, '[rws]%d*$', -11)
+  if has_record then
+    -- include record_purge
+  end
+  add_entry(token .. '/' .. fencing_str, is_shared and 's' or 'e', now_ms + reply[3])
+  -- A read-write lock or a semaphore may have admitted other waiters after the caller.
+  redis.call('SET', counter_key, is_shared and redis.call('GET', counter_key) or fencing_str)
+  return reply
+end
+
+-- include record_update
+
+return reply
