@@ -6,11 +6,12 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from ..keys import LockKeys
 from .protocol import LuaScript, Request, ScriptCall, SimpleScriptCall, pack_args
+from .sweeper import Sweeper
 
 RECORD_REQUIRED: Final = [-1]
 """The reply of `record_check.lua` to a client that must repeat its call with the record."""
@@ -35,6 +36,7 @@ _WRAPPERS: Final = {
     "shared_release": "record_release",
     "store_result": "record",
 }
+_RELEASE_SCRIPTS: Final = frozenset({"release", "shared_release"})
 _EXTEND_SCRIPTS: Final = frozenset({"extend", "shared_extend"})
 _MOVABLE_SCRIPTS: Final = _EXTEND_SCRIPTS | {"hand_over", "release_with_cooldown"}
 
@@ -44,18 +46,29 @@ class LeaseRecord:
 
     Args:
         get_keys: Returns the keys for a lock's name.
+        execute: Runs a script call, with a timeout.
     """
 
-    def __init__(self, get_keys: Callable[[str], LockKeys]) -> None:
+    def __init__(
+        self,
+        get_keys: Callable[[str], LockKeys],
+        execute: Callable[[ScriptCall], Awaitable[object]],
+    ) -> None:
         self._get_keys = get_keys
+        self._sweeper = Sweeper(execute)
 
     def wrap(self, call: ScriptCall, request: Request) -> Request:
         """Return the request to send in place of `request`."""
         if call.skips_record or call.script.name not in _WRAPPERS:
             return request
-        names = call.get_names()
-        packed_keys = b"".join([_pack_keys(self._get_keys(name)) for name in names])
-        return request.wrap(_wrap_script(request.script), 4 * len(names), packed_keys)
+        locks = [self._get_keys(name) for name in call.get_names()]
+        for keys in locks:
+            if call.ttl_ms:
+                self._sweeper.schedule(keys, call.ttl_ms)
+            elif call.script.name in _RELEASE_SCRIPTS:
+                self._sweeper.cancel(keys)
+        packed_keys = b"".join(map(_pack_keys, locks))
+        return request.wrap(_wrap_script(request.script), 4 * len(locks), packed_keys)
 
     def build_forget_call(self, call: ScriptCall) -> ScriptCall | None:
         """Return the call that removes a lock from the record, unless `call` only extends it."""
@@ -63,6 +76,10 @@ class LeaseRecord:
             return None
         keys = self._get_keys(call.name)
         return SimpleScriptCall(_FORGET, call.name, [keys.record], keys.lock)
+
+    async def aclose(self) -> None:
+        """Stop removing expired leases."""
+        await self._sweeper.aclose()
 
 
 def can_skip_record(call: ScriptCall) -> bool:

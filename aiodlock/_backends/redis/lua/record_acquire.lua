@@ -16,6 +16,7 @@ if is_new_lease and not first_entry and not downgrade_flag then
   local is_shared = string.find(token, '[rws]%d*$', -11)
   if has_record then
     -- include record_purge
+    purge_record(now_ms, '10')
   end
   add_entry(token .. '/' .. fencing_str, is_shared and 's' or 'e', now_ms + reply[3])
   -- A read-write lock or a semaphore may have admitted other waiters after the caller.

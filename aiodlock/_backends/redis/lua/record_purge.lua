@@ -1,8 +1,11 @@
--- Remove up to 10 expired entries of any lock from the record. A script does this whenever it adds a
--- lease, which bounds the record's size. This file is not a standalone script. The including script
--- must include record_entries.lua, and define `now_ms`.
+-- This file is not a standalone script. The including script must define `record_key`.
 
-local max_index = string.format('(!%016.0f', now_ms)
-for _, index in ipairs(redis.call('ZRANGE', record_key, '-', max_index, 'BYLEX', 'LIMIT', '0', '10')) do
-  remove_entry(string.sub(index, 18))
+-- Remove up to `limit_str` expired entries of any lock from the record (see record_entries.lua). A
+-- script removes up to 10 whenever it adds a lease, which bounds the record's size.
+local function purge_record(now_ms, limit_str)
+  local max = string.format('(!%016.0f', now_ms)
+  local expired = redis.call('ZRANGE', record_key, '-', max, 'BYLEX', 'LIMIT', '0', limit_str)
+  for _, index in ipairs(expired) do
+    redis.call('ZREM', record_key, index, string.sub(index, 18))
+  end
 end

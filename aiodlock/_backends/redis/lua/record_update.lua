@@ -53,6 +53,7 @@ if lease_value then
   -- A server that is out of memory rejects ZADD, unless the script has already run a write command.
   redis.call('ZREM', record_key, '')
   -- include record_purge
+  purge_record(now_ms, '10')
   add_entry(lease_value, lease_type, expires_at_ms)
 end
 

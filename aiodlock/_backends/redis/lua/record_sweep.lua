@@ -1,0 +1,18 @@
+-- Remove the expired entries from a hash slot's record of leases (see record.lua).
+--
+-- KEYS:
+--   record_key and counter_key, as in record.lua
+--
+-- Returns {1}.
+
+local record_key, counter_key = KEYS[1], KEYS[2]
+
+-- include clock
+-- include record_purge
+
+local _, now_ms = read_clock()
+purge_record(now_ms, '1000')  -- A longer script would block the server.
+if redis.call('EXISTS', record_key) == 0 and redis.call('PTTL', counter_key) == -1 then
+  redis.call('EXPIRE', counter_key, '86400')  -- As in fencing_counter.lua.
+end
+return {1}
