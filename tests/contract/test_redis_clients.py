@@ -379,7 +379,7 @@ def test_cluster_with_old_redis_py_reports_required_version(
         LockClient(RedisCluster(host="localhost", port=1))
 
 
-@pytest.mark.parametrize("policy", ["volatile-ttl", "allkeys-random"])
+@pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-random"])
 async def test_evicted_key_is_reported_as_lease_loss(policy: str) -> None:
     """The next extension detects the loss, and the next fencing token is still larger.
 

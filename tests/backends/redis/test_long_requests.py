@@ -14,8 +14,10 @@ from aiodlock.testing import lock_server
 pytestmark = pytest.mark.realtime
 
 
-@pytest.mark.parametrize(("policy", "stays"), [("volatile-lru", False), ("noeviction", True)])
-async def test_large_request_removes_a_lock_only_if_eviction_is_enabled(
+@pytest.mark.parametrize(
+    ("policy", "stays"), [("allkeys-lru", False), ("volatile-lru", True), ("noeviction", True)]
+)
+async def test_large_request_removes_a_lock_only_if_any_key_can_be_evicted(
     policy: str, stays: bool
 ) -> None:
     async with (
