@@ -14,7 +14,14 @@ from types import CodeType, FunctionType
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
-from tests.support.internals import LuaScript, _grace, compute_sha1, expand_includes, pack_args
+from tests.support.internals import (
+    LuaScript,
+    _grace,
+    _record,
+    compute_sha1,
+    expand_includes,
+    pack_args,
+)
 
 ROOT: Final = Path(__file__).parents[2]
 
@@ -138,8 +145,10 @@ def _iter_functions(code: CodeType) -> Iterator[CodeType]:
 @contextmanager
 def _patch_script(original: str, mutated: str) -> Iterator[None]:
     """Patch every loaded Lua script that contains the text `original`."""
+    scripts = {*_loaded_scripts(), *_grace.GUARDED_SCRIPTS.values()}
+    scripts |= {_record._wrap_script(each) for each in scripts if each.name in _record._WRAPPERS}
     with ExitStack() as stack:
-        for script in {*_loaded_scripts(), *_grace.GUARDED_SCRIPTS.values()}:
+        for script in scripts:
             if original in script.source:
                 text = script.source.replace(original, mutated)
                 # A script that always runs with EVAL has its source in place of its digest.

@@ -83,6 +83,7 @@ async def can_enter(locks: LockClient, held_kind: str = "lock", name: str = "a")
 def evict(server: LockServer) -> None:
     """Make the server evict every key that has a TTL."""
     with BlockingRedis.from_url(server.url) as redis:
+        redis.set("filler", "", ex=600)  # At least one key is evicted.
         redis.config_set("maxmemory", 1)
         block_until(lambda: not any(db["expires"] for db in redis.info("keyspace").values()))  # type: ignore[union-attr]
         redis.config_set("maxmemory", "100mb")
@@ -155,10 +156,21 @@ async def test_evictions_change_no_result(server: LockServer, cache: LockServer,
             results += [await lease.release() for _, lease in leases]
         return results
 
-    await execute_command(cache, "SET", "filler", "", "EX", 600)
     evict(cache)  # From now on, the server cannot tell a DEL from an eviction.
     assert await run(cache) == await run(server)
     assert await list_keys_without_ttl(cache) == []
+
+
+async def test_downgraded_writer_returns_as_a_reader(
+    cache: LockServer, holder: LockClient, rival: LockClient
+) -> None:
+    async with holder.write_lock("a") as lease:
+        await lease.downgrade()
+        evict(cache)
+        assert not await can_enter(rival, "read")
+        reader = await rival.read_lock("a").try_acquire()
+        assert reader is not None
+        await reader.release()
 
 
 async def test_cooldown_and_ticket_survive(

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
-from aiodlock._backends.redis.connection.protocol import ScriptCall
-from aiodlock._backends.redis.connection.sweeper import Sweeper
-from aiodlock._core.errors import TransientError
-from tests.support.internals import _keys
+from tests.support.internals import Sweeper, TransientError, _keys
 
 A, B = (_keys.build_keys("aiodlock:", name) for name in "ab")
 
@@ -19,7 +17,7 @@ class Server:
         self.sweeps: list[tuple[float, str]] = []
         self._started_at = asyncio.get_running_loop().time()
 
-    async def execute(self, call: ScriptCall) -> None:
+    async def execute(self, call: Any) -> None:
         self.sweeps.append(
             (round(asyncio.get_running_loop().time() - self._started_at, 3), call.key)
         )
