@@ -98,6 +98,34 @@ async def read_stock(engine: AsyncEngine) -> int:
         return int(await connection.scalar(text("SELECT stock FROM item")))
 
 
+def create_app_with_readiness_check(locks: LockClient) -> FastAPI:
+    app = create_app(locks)
+    source = read_first_block("docs/integrations/fastapi.md", "## Readiness check")
+    run_source(source, app=app, locks=locks, HTTPException=HTTPException)
+    return app
+
+
+async def test_readiness_check_fails_only_during_an_outage(server: LockServer) -> None:
+    async with (
+        LockClient.from_url(server.url) as locks,
+        asgi_client(create_app_with_readiness_check(locks)) as client,
+    ):
+
+        async def probe() -> int:
+            return (await client.get("/ready")).status_code
+
+        assert await asyncio.gather(probe(), probe(), probe()) == [200, 200, 200]
+        assert (await locks.lock("readiness").inspect()).holder is None
+        server.kill()
+        assert await probe() == 503
+        server.restart()
+        assert await probe() == 200
+        server.pause()
+        assert await probe() == 503
+        server.resume()
+        assert await probe() == 200
+
+
 @pytest.mark.realtime
 async def test_guide_example_sells_exactly_its_stock(server: LockServer, tmp_path: Path) -> None:
     async with open_shop(server, tmp_path) as (client, engine):
