@@ -16,9 +16,11 @@ from aiodlock._cli.admin.formatting import (
     build_partition_assignments,
     require_valid_name,
 )
+from aiodlock._cli.errors import UsageError
 from aiodlock._cli.options import (
     REQUEST_TIMEOUT_S,
     create_client_from_args,
+    describe_stray_name,
     get_backend,
     get_urls,
     to_command_error,
@@ -141,6 +143,10 @@ async def fetch_full_report(args: argparse.Namespace) -> LockReport:
     require_valid_name(args)
     async with open_admin_client(args) as admin:
         report = await admin.fetch_report(args.name)
+        # Python code may use any name, so an operator must be able to reach one that is in use.
+        problem = describe_stray_name(args.name)
+        if problem and report.is_unused and report.snapshot.result is None:
+            raise UsageError(f"NAME {problem}")
         grace = await admin.fetch_grace()
         return replace(report, grace=grace)
 

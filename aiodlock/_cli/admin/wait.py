@@ -26,6 +26,7 @@ from aiodlock._cli.options import (
     check_not_held_by_parent_run,
     log,
     parse_duration,
+    parse_name,
 )
 from aiodlock._cli.terminal import format_duration, format_name_for_display
 from aiodlock._core.wait_status import OUTAGE_LOG_DELAY_S
@@ -47,7 +48,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         " unreachable for 30 s; 70 for other errors, such as unrelated data in the lock's key;"
         " 75 if the wait times out; 77 if permission is denied.",
     )
-    parser.add_argument("name", metavar="NAME", help="lock name")
+    parser.add_argument("name", metavar="NAME", type=parse_name, help="lock name")
     parser.add_argument(
         "-w",
         "--wait",

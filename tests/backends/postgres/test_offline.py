@@ -44,7 +44,7 @@ def test_service_parameter_is_rejected(rest: str) -> None:
         LockClient.from_url(f"postgresql://{rest}")
 
 
-@pytest.mark.parametrize("rest", ["", "app@/shop", ":5433", "?sslmode=require"])
+@pytest.mark.parametrize("rest", ["", "app@/shop", "?port=5433", "?sslmode=require"])
 def test_pgservice_is_rejected_without_a_host(monkeypatch: pytest.MonkeyPatch, rest: str) -> None:
     LockClient.from_url(f"postgresql://{rest}")
     monkeypatch.setenv("PGSERVICE", "shop")

@@ -272,7 +272,7 @@ async def test_cli_lists_shows_and_breaks_foreign_holders(
     assert (info.holder, info.ttl_left, info.fencing_token) == (holder, None, None)
     assert NAME in (await cli("ls", "--prefix", PREFIX, "orders/*")).out
     assert NAME in (await locks.list_locks()).locks  # Its name contains a slash.
-    assert "42" in (await cli("ls", "--prefix", f"{PREFIX}orders/invoice ")).out
+    assert "42" in (await cli("ls", "--prefix", f"{PREFIX}orders/invoice")).out
     assert "another library" in (await cli("show", "--prefix", PREFIX, NAME)).out
     report = json.loads((await cli("show", "--json", "--prefix", PREFIX, NAME)).out)
     assert [entry["ttl_left"] for entry in report["queue"]] == [None]

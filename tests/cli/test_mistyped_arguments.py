@@ -1,0 +1,131 @@
+"""Commands refuse the typing mistakes that would select another lock or server."""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+
+import pytest
+
+from aiodlock import LockClient
+from aiodlock._cli.errors import ExitCode
+from aiodlock._cli.options import get_urls
+from aiodlock.testing import LockServer
+from tests.support.cli_runner import CliRunner, get_lock_names
+from tests.support.polling import HANG_TIMEOUT_S
+from tests.support.processes.cli_run import CliRunProcess
+
+pytestmark = pytest.mark.realtime
+
+
+@pytest.fixture
+def cli(
+    server: LockServer, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> CliRunner:
+    return CliRunner(capsys, monkeypatch, server.url)
+
+
+MISPLACED_NAMES = {
+    "unset name": ("-n -- true job", "missing NAME"),
+    "unset name, one word": ("-- true", "missing NAME"),
+    "unset name, option": ("-- true -x", "missing NAME"),
+    "unset name, second separator": ("-- env -- true", "missing NAME"),
+    "unset name, no separator": ("env true", "read as 'env'"),
+    "unset prefix": ("--prefix job -- env true", "missing NAME"),
+    "split duration": ("-w 5 min job -- true", "read as 'min'"),
+    "split name": ("my nightly job -- true", "read as 'my'"),
+    "pasted dash": ("\u2013n job -- true", "expected `--`"),
+    "URL as the name": ("redis://:s3cret@a job -- true", "not shown"),
+    "late URL": ("job --url=redis://:s3cret@a -- true", "option --url must come before"),
+}
+
+
+@pytest.mark.parametrize("typo", MISPLACED_NAMES)
+async def test_run_refuses_a_word_that_is_not_the_name(server: LockServer, typo: str) -> None:
+    line, cause = MISPLACED_NAMES[typo]
+    async with CliRunProcess(server.url, *shlex.split(line)) as run:
+        code, _, errors = await run.communicate()
+    assert code == ExitCode.USAGE
+    assert cause in errors
+    assert "s3cret" not in errors
+
+
+@pytest.mark.parametrize("words", [["job"], ["--", "-job"], ["two\nlines"], ["my job"]])
+async def test_run_accepts_an_unusual_name_and_a_separator_in_the_command(
+    server: LockServer, words: list[str]
+) -> None:
+    command = ("sh", "-c", 'printf %s "$AIODLOCK_NAME $0 $1"', "--", "x")
+    async with CliRunProcess(server.url, *words, "--", *command) as run:
+        code, output, _ = await run.communicate()
+    assert (code, output) == (0, f"{words[-1]} -- x")
+
+
+@pytest.mark.parametrize("command", ["run", "wait", "show", "break", "ls"])
+@pytest.mark.parametrize(
+    ("name", "cause"),
+    [
+        ("job\r", "U+000D"),
+        ("job\n", "U+000A"),
+        ("job ", "U+0020"),
+        ("\ufeffjob", "U+FEFF"),
+        ("prod\r:job", "U+000D"),
+        ('"job"', "quotes"),
+    ],
+    ids=["CR", "LF", "space", "BOM", "inner CR", "quotes"],
+)
+async def test_name_with_stray_characters_is_refused(
+    cli: CliRunner, command: str, name: str, cause: str
+) -> None:
+    result = await cli(command, name)
+    assert result.code == ExitCode.USAGE
+    assert cause in result.err
+
+
+@pytest.mark.parametrize(
+    "line", ["run job -- true", "wait job", "show job", "break job", "ls", "doctor"]
+)
+async def test_prefix_with_a_line_ending_is_refused(cli: CliRunner, line: str) -> None:
+    command, *rest = line.split()
+    result = await cli(command, "--prefix", "shop:\r", *rest)
+    assert result.code == ExitCode.USAGE
+    assert "U+000D" in result.err
+
+
+async def test_lock_and_result_with_a_stray_character_stay_reachable(
+    server: LockServer, cli: CliRunner
+) -> None:
+    async with LockClient.from_url(server.url, request_timeout=HANG_TIMEOUT_S) as locks:
+        lease = await locks.lock("job\r", auto_extend=False).acquire()
+
+        @locks.once("result\r", result_ttl=300)
+        async def compute() -> int:
+            return 1
+
+        await compute()
+        assert get_lock_names((await cli("ls", "--json", "job?")).json) == ["job\r"]
+        for name in ("job\r", "result\r"):
+            assert (await cli("show", name)).code == 0
+            assert (await cli("break", "--yes", name)).code == 0
+        assert not await lease.release()
+
+
+@pytest.mark.parametrize("separator", [" ", ",", ", ", " , ", "\r\n", ",\r\n\t"])
+def test_url_list_may_come_from_a_windows_file(
+    separator: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    urls = ["redis://a", "redis+sentinel://b,c/main", "redis://d"]
+    monkeypatch.setenv("AIODLOCK_URL", f"\ufeff {separator.join(urls)}{separator}")
+    assert get_urls(argparse.Namespace(url=None)) == urls
+
+
+@pytest.mark.parametrize(
+    "url", ["redis://app:my s3cret@a", "etcd://a, b", "redis://:s3cret@a # production"]
+)
+async def test_space_in_the_url_variable_is_named(
+    cli: CliRunner, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AIODLOCK_URL", url)
+    result = await cli("ls")
+    assert result.code == ExitCode.USAGE
+    assert "a space" in result.err
+    assert "s3cret" not in result.err

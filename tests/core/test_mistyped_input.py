@@ -1,0 +1,226 @@
+"""A mistyped URL, prefix or schedule works like the clean one, or its error names the cause."""
+
+from __future__ import annotations
+
+import re
+import traceback
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import LockClient, sync
+from aiodlock._backends.redis.url import parse_redis_url
+from aiodlock._backends.urls import normalize_url
+from aiodlock._recipes.cron.schedule import CronSchedule
+from aiodlock.fencing import RedisFence
+from tests.support.internals import get_server_address
+from tests.support.processes.base import run_python
+
+SECRET = "s3cret"
+SCHEMES = ("redis", "rediss", "redis+sentinel", "postgresql", "etcd", "zookeeper")
+
+
+@pytest.fixture(autouse=True)
+def no_libpq_defaults(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PGHOST", raising=False)
+
+
+def describe_url_error(url: str) -> str:
+    with pytest.raises(ValueError, match="Invalid URL") as error:
+        LockClient.from_url(url)
+    assert SECRET not in "".join(traceback.format_exception(error.value))
+    return str(error.value)
+
+
+# URLs
+
+
+URL_TYPOS = {
+    "no host": (f"app:{SECRET}@:6400/0", "host is missing"),
+    "no host or login": (":6400/0", "host is missing"),
+    "no host or port": (f"app:{SECRET}@/0", "host is missing"),
+    "only punctuation": (":@/0", "host is missing"),
+    "empty list item": ("a,,b/0", "host is missing"),
+    "no port": (f"app:{SECRET}@a:/0", "port is missing"),
+    "host variable": ("$HOST:6400/0", "not expanded"),
+    "path variable": ("a/locks-${STAGE}", "not expanded"),
+    "two paths": ("a/0,b/0", "write the path once"),
+    "semicolon": ("a/0;", "write the path once"),
+    "space between hosts": ("a, b/0", "a space"),
+    "space after the port": ("a:1 /0", "a space"),
+    "space in the path": ("a/0 ?connect_timeout=1", "a space"),
+    "comment": (f"app:{SECRET}@a/0 # production", "comment"),
+    "zero-width space": (f"app:{SECRET}@a\u200b/0", "U+200B"),
+    "wrapped line": (f"app:{SECRET}@a\n/0", "line break"),
+}
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("typo", URL_TYPOS)
+def test_url_error_names_the_typo(typo: str, scheme: str) -> None:
+    rest, cause = URL_TYPOS[typo]
+    assert cause in describe_url_error(f"{scheme}://{rest}")
+
+
+@pytest.mark.parametrize(
+    ("url", "cause"),
+    [
+        ("redis+sentinel:///main", "host is missing"),
+        ("redis+sentinel://a:1,:1/main", "host is missing"),
+        ("redis+sentinel://a//0", "service name"),
+        ("postgresql://a:1,:1/shop", "host is missing"),
+        ("postgresql:///shop?host=:5432", "host is missing"),
+        ("postgresql:///shop?host=a:", "port is missing"),
+        ("\u200bredis://a", "U+200B"),
+    ],
+)
+def test_url_error_names_a_typo_that_is_specific_to_one_form(url: str, cause: str) -> None:
+    assert cause in describe_url_error(url)
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+def test_url_from_a_windows_file_is_the_clean_url(scheme: str) -> None:
+    assert normalize_url(f"\ufeff {scheme}://a/0\r\n") == f"{scheme}://a/0"
+
+
+@pytest.mark.parametrize("url", ["redis://", "redis:///0", "redis://?db=1"])
+def test_bare_redis_url_means_localhost(url: str) -> None:
+    assert parse_redis_url(url).endpoints == (("localhost", 6379),)
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "postgresql://",
+        "postgresql:///shop?port=5433",
+        "postgresql://app@/shop",
+        "postgresql://app:pw@:5433/shop?host=/run/postgresql",
+        "unix://:pw@/run/my files/a,b.sock",
+        "redis://app:two words$,;@a",
+    ],
+)
+def test_deliberate_url_that_resembles_a_typo_is_accepted(url: str) -> None:
+    get_server_address(url)
+
+
+def test_pghost_supplies_a_missing_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PGHOST", "db.invalid")
+    get_server_address("postgresql://app:pw@:5433/shop")
+
+
+def test_percent_encoding_reaches_a_path_that_resembles_a_typo() -> None:
+    address = get_server_address("zookeeper://a/%24x%2Cy%3B%20")
+    assert address == "zookeeper://a:2181/$x,y; "
+
+
+# Prefixes and names
+
+
+PREFIX_TYPOS = {
+    "CR": ("shop:\r", "ends with U+000D"),
+    "LF": ("shop:\n", "ends with U+000A"),
+    "space": ("shop: ", "ends with U+0020"),
+    "no-break space": ("\xa0shop:", "starts with U+00A0"),
+    "zero-width space": ("shop:\u200b", "ends with U+200B"),
+    "BOM": ("\ufeffshop:", "byte order mark"),
+    "inner CR": ("shop\r:", "contains U+000D"),
+    "inner LF": ("shop\n:", "contains U+000A"),
+    "quotes": ('"shop:"', "quotes"),
+}
+
+
+@pytest.mark.parametrize("typo", PREFIX_TYPOS)
+def test_prefix_with_stray_characters_is_rejected(typo: str) -> None:
+    prefix, cause = PREFIX_TYPOS[typo]
+    creators: tuple[Any, ...] = (LockClient.from_url, sync.LockClient.from_url)
+    for create in creators:
+        with pytest.raises(ValueError, match=re.escape(cause)):
+            create("redis://unused", prefix=prefix)
+    with pytest.raises(ValueError, match=re.escape(cause)):
+        RedisFence(Redis(host="unused"), prefix=prefix)
+
+
+@pytest.mark.parametrize("prefix", ["", "my shop:", "商店:", "'", "/locks/"])
+def test_unusual_prefix_is_accepted(prefix: str) -> None:
+    LockClient.from_url("redis://unused", prefix=prefix)
+
+
+def test_any_text_is_a_lock_name_in_python() -> None:
+    locks = LockClient.from_url("redis://unused")
+    for name, _ in PREFIX_TYPOS.values():
+        assert locks.lock(name).name == name
+
+
+# Schedules
+
+
+@pytest.mark.parametrize("template", ["*/{}", "1/{}", "1-5/{}", "1,*/{}"])
+@pytest.mark.parametrize(("index", "size"), list(enumerate([60, 60, 24, 31, 12, 7])))
+def test_cron_step_may_not_exceed_its_field(index: int, size: int, template: str) -> None:
+    fields = ["*"] * 6
+    fields[index] = template.format(size)
+    CronSchedule(" ".join(fields), None)
+    fields[index] = template.format(size + 1)
+    with pytest.raises(ValueError, match=f"at most {size},.* use 'every'"):
+        CronSchedule(" ".join(fields), None)
+
+
+@pytest.mark.parametrize("cron", ["*/90 * * * *", "0 0 L/2 * *", "0 0 lw/2 * *"])
+def test_cron_step_that_would_be_ignored_is_rejected(cron: str) -> None:
+    with pytest.raises(ValueError, match="step"):
+        CronSchedule(cron, None)
+
+
+@pytest.mark.parametrize("zone", ["UTC\r", " UTC", '"UTC"'])
+def test_time_zone_error_gives_the_exact_spelling(zone: str) -> None:
+    with pytest.raises(ValueError, match="exactly as 'UTC'"):
+        CronSchedule("0 3 * * *", zone)
+
+
+@pytest.mark.parametrize(
+    ("zone", "advice"), [("america/new york\r", "as 'America/New_York'"), ("GMT+8", "tzdata")]
+)
+def test_time_zone_error_suggests_only_the_same_zone(
+    zone: str, advice: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    zones = {"America/New_York", "Etc/GMT+8", "GMT-8"}
+    monkeypatch.setattr("aiodlock._recipes.cron.schedule.available_timezones", lambda: zones)
+    with pytest.raises(ValueError, match=advice):
+        CronSchedule("0 3 * * *", zone)
+
+
+def test_schedule_error_does_not_show_a_misplaced_url() -> None:
+    url = f"redis://:{SECRET}@a"
+    for arguments in ((url, None), ("0 3 * * *", url)):
+        with pytest.raises(ValueError, match="not shown"):
+            CronSchedule(*arguments)
+
+
+# Long input
+
+
+# In quadratic time, each of these calls would take hours, and so exceed the process's time limit.
+LONG_INPUT_SCRIPT = """
+import os
+from aiodlock import LockClient
+from aiodlock._cli import main
+
+def reject(function, argument):
+    try:
+        assert function(argument) == 64
+    except (ValueError, SystemExit):
+        pass
+
+count = 1_000_000
+reject(LockClient.from_url("redis://unused").lock, ":" * count)
+reject(LockClient.from_url, "redis://unused?" + "maint" * count + "!=1")
+reject(main, ["://" * count])
+os.environ["AIODLOCK_URL"] = "a" + "," * count + "a"
+reject(main, ["ls"])
+"""
+
+
+def test_long_input_does_not_hang() -> None:
+    exit_code, _, errors = run_python("-c", LONG_INPUT_SCRIPT)
+    assert exit_code == 0, errors[-500:]
