@@ -41,10 +41,9 @@ MISPLACED_NAMES = {
 
 
 @pytest.mark.parametrize("typo", MISPLACED_NAMES)
-async def test_run_refuses_a_word_that_is_not_the_name(server: LockServer, typo: str) -> None:
+async def test_run_refuses_a_word_that_is_not_the_name(cli: CliRunner, typo: str) -> None:
     line, cause = MISPLACED_NAMES[typo]
-    async with CliRunProcess(server.url, *shlex.split(line)) as run:
-        code, _, errors = await run.communicate()
+    code, _, errors = await cli("run", *shlex.split(line))
     assert code == ExitCode.USAGE
     assert cause in errors
     assert "s3cret" not in errors

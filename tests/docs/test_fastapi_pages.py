@@ -114,7 +114,7 @@ async def test_readiness_check_fails_only_during_an_outage(server: LockServer) -
         async def probe() -> int:
             return (await client.get("/ready")).status_code
 
-        assert await asyncio.gather(probe(), probe(), probe()) == [200, 200, 200]
+        assert set(await asyncio.gather(probe(), probe(), probe())) == {200}
         assert (await locks.lock("readiness").inspect()).holder is None
         server.kill()
         assert await probe() == 503
