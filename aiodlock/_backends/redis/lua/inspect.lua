@@ -80,7 +80,8 @@ elseif redis.call('EXISTS', lock_key) == 1 then
       local member = holders[i]
       local is_downgraded =
         string.sub(member, -1) == 'w' and safe_read('ZSCORE', grants_key, '+' .. member)
-      snapshot[n + 1] = truncate(member) .. '/' .. (safe_read('ZSCORE', grants_key, member) or 0)
+      local fencing_token = safe_read('ZSCORE', grants_key, member) or 0
+      snapshot[n + 1] = truncate(member) .. string.format('/%.0f', fencing_token)
       snapshot[n + 2] = holders[i + 1] - now_ms
       snapshot[n + 3] = is_downgraded and 1 or 0
       n = n + 3
