@@ -23,12 +23,14 @@ class NodeAcquisitionState:
         # True if this node missed the confirm request, which carries the lease's fencing token,
         # because the client was still connecting to the node.
         self.missed_confirm = False
+        self.attempts = 0  # The number of acquire requests so far.
         self._acquire_future: asyncio.Future[Any] | None = None
         self._acquire_call: AcquireCall | None = None
 
     def record_acquire_request(self, call: AcquireCall, future: asyncio.Future[Any]) -> None:
         """Record that an acquire request has started."""
         self.needs_release = True
+        self.attempts += 1
         self._acquire_call = call
         self._acquire_future = future
 
@@ -36,6 +38,12 @@ class NodeAcquisitionState:
     def is_acquiring(self) -> bool:
         """Whether an acquire request is queued or awaiting its reply."""
         return self._acquire_future is not None and not self._acquire_future.done()
+
+    @property
+    def has_unanswered_acquire(self) -> bool:
+        """Whether an acquire request was sent and has no reply, even if it has timed out."""
+        state = self.acquisition.backend_state
+        return state is not None and bool(state.pending_connection_ids)
 
     @property
     def is_acquire_unsent(self) -> bool:
@@ -55,13 +63,17 @@ class NodeAcquisitionState:
         if self._acquire_future is not None:
             self._acquire_future.cancel()
 
-    def mark_lease_missing(self) -> None:
+    def mark_lease_missing(self, attempts: int) -> None:
         """Record that the node reported the lease as missing.
 
         The client normally has nothing to release on such a node. However, if an acquire request is
         still pending, the node may grant the lease later, so the client must still send a release.
+
+        `attempts` is that attribute's value when the node was asked. A reply on another connection
+        can arrive after that of a later acquire request, and is then out of date.
         """
-        self.needs_release = self.is_acquiring
+        if attempts == self.attempts:
+            self.needs_release = self.is_acquiring
 
 
 class QuorumContender:
