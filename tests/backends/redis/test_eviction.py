@@ -83,9 +83,8 @@ async def can_enter(locks: LockClient, held_kind: str = "lock", name: str = "a")
 def evict(server: LockServer) -> None:
     """Make the server evict every key that has a TTL."""
     with BlockingRedis.from_url(server.url) as redis:
-        redis.set("filler", "", ex=600)  # At least one key is evicted.
         redis.config_set("maxmemory", 1)
-        block_until(lambda: not any(db["expires"] for db in redis.info("keyspace").values()))  # type: ignore[union-attr]
+        block_until(lambda: not any(db["expires"] for db in redis.info("keyspace").values()))
         redis.config_set("maxmemory", "100mb")
 
 
@@ -156,7 +155,6 @@ async def test_evictions_change_no_result(server: LockServer, cache: LockServer,
             results += [await lease.release() for _, lease in leases]
         return results
 
-    evict(cache)  # From now on, the server cannot tell a DEL from an eviction.
     assert await run(cache) == await run(server)
     assert await list_keys_without_ttl(cache) == []
 
@@ -327,16 +325,22 @@ async def test_outdated_entry_does_not_exceed_the_permits(
     assert await third.release()
 
 
-async def test_del_frees_a_lock_until_the_server_has_evicted_a_key(
+async def test_eviction_is_undone_after_the_statistics_are_reset(
+    cache: LockServer, holder: LockClient, rival: LockClient
+) -> None:
+    async with holder.lock("a"):
+        evict(cache)
+        await execute_command(cache, "CONFIG", "RESETSTAT")
+        assert not await can_enter(rival)
+
+
+async def test_counter_that_is_ahead_of_the_clock_keeps_its_long_ttl(
     cache: LockServer, holder: LockClient
 ) -> None:
-    lease = await holder.lock("a").acquire()
-    await execute_command(cache, "DEL", KEYS.lock)
-    assert not await is_extended(lease)
-    evict(cache)
-    lease = await holder.lock("a").acquire()
-    await execute_command(cache, "DEL", KEYS.lock)
-    assert await lease.release()
+    in_three_days_us = int((time.time() + 3 * 86_400) * 1e6)
+    await execute_command(cache, "SET", KEYS.fence, in_three_days_us, "EX", 600)
+    assert await can_enter(holder)
+    assert await execute_command(cache, "TTL", KEYS.fence) > 3 * 86_400
 
 
 async def test_eviction_is_undone_after_a_restart() -> None:
@@ -345,7 +349,6 @@ async def test_eviction_is_undone_after_a_restart() -> None:
             await (await locks.lock("a", min_hold=600).acquire()).release()
         evict(server)
         await execute_command(server, "SAVE")
-        await asyncio.sleep(1)  # The server reports its uptime in whole seconds.
         await asyncio.to_thread(server.restart)
         async with connect(server.url, failover_grace=0) as locks:
             assert not await can_enter(locks)
@@ -432,9 +435,30 @@ async def test_lease_that_ends_while_its_slot_moves_does_not_return(kind: str) -
         assert await can_enter(locks, kind)
 
 
+@pytest.mark.deep
+async def test_release_while_a_slot_moves_leaves_the_other_holders_protected() -> None:
+    async with (
+        start_cluster(*CACHE_OPTIONS) as cluster,
+        connect(cluster.url) as first,
+        connect(cluster.url) as second,
+        first.read_lock("a"),
+    ):
+        lease = await second.read_lock("a").acquire()
+        slot = lock_slot("a")
+        source = await cluster.get_primary(slot)
+        target = next(node for node in cluster.nodes if node is not source)
+        await cluster.begin_move(slot, source, target)
+        assert await lease.release()
+        await cluster.move_keys(slot, source, target)
+        await cluster.end_move(slot, source, target)
+        evict(target)
+        assert not await can_enter(second, "read")
+
+
 async def test_client_removes_its_expired_leases(cache: LockServer, holder: LockClient) -> None:
     lease = await holder.lock("abandoned", ttl=0.2, auto_extend=False).acquire()
     await (await holder.lock("cooling", min_hold=0.2).acquire()).release()
+    await (await holder.lock("ticket").acquire()).hand_over(within=0.2)
 
     async def is_clean() -> bool:
         return await list_keys_without_ttl(cache) == []

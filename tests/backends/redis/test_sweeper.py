@@ -29,24 +29,36 @@ class Server:
 async def test_slot_is_swept_once_after_its_latest_ttl() -> None:
     server = Server()
     sweeper = Sweeper(server.execute)
-    sweeper.schedule(A, 30_000)
-    sweeper.schedule(B, 30_000)
-    sweeper.schedule(B, 1000)
+    sweeper.add_lease(A, 30_000)
+    sweeper.add_lease(B, 30_000)
+    sweeper.add_lease(B, 1000)
     await asyncio.sleep(10)
-    sweeper.schedule(A, 30_000)
+    sweeper.add_lease(A, 30_000)
     await asyncio.sleep(100)
     assert server.sweeps == [(1.5, B.record), (40.5, A.record)]
+
+
+async def test_longest_reservation_is_swept_whatever_else_happens_in_its_slot() -> None:
+    server = Server()
+    sweeper = Sweeper(server.execute)
+    sweeper.add_lease(A, 30_000)
+    sweeper.add_reservation(A, 60_000)
+    sweeper.add_reservation(A, 1000)
+    sweeper.add_lease(A, 1000)
+    sweeper.remove_lease(A)
+    await asyncio.sleep(100)
+    assert server.sweeps == [(60.5, A.record)]
 
 
 async def test_released_lease_and_closed_client_cause_no_request() -> None:
     server = Server()
     sweeper = Sweeper(server.execute)
-    sweeper.schedule(A, 1000)
-    sweeper.cancel(A)
+    sweeper.add_lease(A, 1000)
+    sweeper.remove_lease(A)
     await asyncio.sleep(10)
-    sweeper.schedule(A, 1000)
+    sweeper.add_lease(A, 1000)
     await sweeper.aclose()
-    sweeper.schedule(B, 10)
+    sweeper.add_lease(B, 10)
     await asyncio.sleep(10)
     assert server.sweeps == []
 
@@ -56,9 +68,9 @@ async def test_outage_ends_a_sweep_but_not_the_later_ones() -> None:
     server.is_down = True
     sweeper = Sweeper(server.execute)
     for number in range(1000):
-        sweeper.schedule(_keys.build_keys("aiodlock:", str(number)), 1000)
+        sweeper.add_lease(_keys.build_keys("aiodlock:", str(number)), 1000)
     await asyncio.sleep(10)
     assert len(server.sweeps) == 100
-    sweeper.schedule(A, 1000)
+    sweeper.add_lease(A, 1000)
     await asyncio.sleep(10)
     assert server.sweeps[100:] == [(11.5, A.record)]

@@ -36,9 +36,10 @@ _WRAPPERS: Final = {
     "shared_release": "record_release",
     "store_result": "record",
 }
-_RELEASE_SCRIPTS: Final = frozenset({"release", "shared_release"})
+_RELEASE_SCRIPTS: Final = frozenset({"release", "shared_release", "store_result"})
+_RESERVING_SCRIPTS: Final = frozenset({"hand_over", "release_with_cooldown"})
 _EXTEND_SCRIPTS: Final = frozenset({"extend", "shared_extend"})
-_MOVABLE_SCRIPTS: Final = _EXTEND_SCRIPTS | {"hand_over", "release_with_cooldown"}
+_MOVABLE_SCRIPTS: Final = _EXTEND_SCRIPTS | _RESERVING_SCRIPTS
 
 
 class LeaseRecord:
@@ -63,23 +64,28 @@ class LeaseRecord:
             return request
         locks = [self._get_keys(name) for name in call.get_names()]
         for keys in locks:
-            if call.ttl_ms:
-                self._sweeper.schedule(keys, call.ttl_ms)
-            elif call.script.name in _RELEASE_SCRIPTS:
-                self._sweeper.cancel(keys)
+            self._plan_sweep(call, keys)
         packed_keys = b"".join(map(_pack_keys, locks))
         return request.wrap(_wrap_script(request.script), 4 * len(locks), packed_keys)
 
     def build_forget_call(self, call: ScriptCall) -> ScriptCall | None:
-        """Return the call that removes a lock from the record, unless `call` only extends it."""
+        """Return the call that removes a lease from the record, unless `call` only extends it."""
         if call.script.name in _EXTEND_SCRIPTS:
             return None
         keys = self._get_keys(call.name)
-        return SimpleScriptCall(_FORGET, call.name, [keys.record], keys.lock)
+        return SimpleScriptCall(_FORGET, call.name, [keys.record], keys.lock, call.get_owner())
 
     async def aclose(self) -> None:
         """Stop removing expired leases."""
         await self._sweeper.aclose()
+
+    def _plan_sweep(self, call: ScriptCall, keys: LockKeys) -> None:
+        if call.script.name in _RESERVING_SCRIPTS:
+            self._sweeper.add_reservation(keys, call.ttl_ms)
+        elif call.script.name in _RELEASE_SCRIPTS:
+            self._sweeper.remove_lease(keys)
+        elif call.ttl_ms:
+            self._sweeper.add_lease(keys, call.ttl_ms)
 
 
 def can_skip_record(call: ScriptCall) -> bool:

@@ -30,7 +30,10 @@ class _Sweep(NamedTuple):
 
 
 class Sweeper:
-    """Sweeps a hash slot once the last lease that the client requested in it has expired.
+    """Sweeps a hash slot once the client's last lease, cooldown or ticket in it has expired.
+
+    To bound its memory, it remembers one lease and one reservation (a cooldown or a ticket) for
+    each slot. If it forgets a lease, the next lock in the slot removes it.
 
     Args:
         execute: Runs a script call, with a timeout.
@@ -39,22 +42,27 @@ class Sweeper:
     def __init__(self, execute: Callable[[ScriptCall], Awaitable[object]]) -> None:
         self._execute = execute
         self._loop = asyncio.get_running_loop()
-        self._sweeps: dict[str, _Sweep] = {}  # By the key of the slot's fencing counter.
+        # These are keyed by the key of the slot's fencing counter.
+        self._leases: dict[str, _Sweep] = {}
+        self._reservations: dict[str, _Sweep] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_at = math.inf
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
 
-    def schedule(self, keys: LockKeys, ttl_ms: int) -> None:
-        """Sweep a lock's slot after `ttl_ms`, in place of any sweep that was scheduled before."""
-        due_at = self._loop.time() + ttl_ms / 1000 + _DELAY_S
-        self._sweeps[keys.fence] = _Sweep(due_at, keys)
-        if due_at < self._timer_due_at and self._task is None:
-            self._set_timer(due_at)
+    def add_lease(self, keys: LockKeys, ttl_ms: int) -> None:
+        """Sweep a lock's slot after `ttl_ms`, unless the lease is extended or released."""
+        self._leases[keys.fence] = self._schedule(keys, ttl_ms)
 
-    def cancel(self, keys: LockKeys) -> None:
-        """Do not sweep a lock's slot, because its lease was released."""
-        self._sweeps.pop(keys.fence, None)
+    def remove_lease(self, keys: LockKeys) -> None:
+        """Cancel the sweep for a lease that was released."""
+        self._leases.pop(keys.fence, None)
+
+    def add_reservation(self, keys: LockKeys, ttl_ms: int) -> None:
+        """Sweep a lock's slot after the cooldown or ticket that replaces a lease."""
+        self.remove_lease(keys)
+        sweep = self._schedule(keys, ttl_ms)
+        self._reservations[keys.fence] = max(sweep, self._reservations.get(keys.fence, sweep))
 
     async def aclose(self) -> None:
         """Cancel the timer and the task."""
@@ -62,6 +70,12 @@ class Sweeper:
         if self._timer is not None:
             self._timer.cancel()
         await cancel_and_wait(self._task)
+
+    def _schedule(self, keys: LockKeys, ttl_ms: int) -> _Sweep:
+        due_at = self._loop.time() + ttl_ms / 1000 + _DELAY_S
+        if due_at < self._timer_due_at and self._task is None:
+            self._set_timer(due_at)
+        return _Sweep(due_at, keys)
 
     def _set_timer(self, due_at: float) -> None:
         if self._is_closed:
@@ -77,16 +91,13 @@ class Sweeper:
 
     async def _sweep_due_slots(self) -> None:
         now = self._loop.time()
-        due_keys = [sweep.keys for sweep in self._sweeps.values() if sweep.due_at <= now]
-        for keys in due_keys:
-            self.cancel(keys)
-        remaining = iter(due_keys)
+        remaining = iter(_pop_due(self._leases, now) + _pop_due(self._reservations, now))
         while step := list(itertools.islice(remaining, _CALLS_PER_STEP)):
             if not any(await asyncio.gather(*map(self._sweep, step))):
                 break  # The server is unavailable. The next lock in each slot will sweep it.
         self._task = None
-        if self._sweeps:
-            next_due_at = min(sweep.due_at for sweep in self._sweeps.values())
+        if sweeps := [*self._leases.values(), *self._reservations.values()]:
+            next_due_at = min(sweep.due_at for sweep in sweeps)
             self._set_timer(max(next_due_at, now + _DELAY_S))
 
     async def _sweep(self, keys: LockKeys) -> bool:
@@ -95,3 +106,8 @@ class Sweeper:
         except (LockError, TransientError):
             return False
         return True
+
+
+def _pop_due(sweeps: dict[str, _Sweep], now: float) -> list[LockKeys]:
+    due_slots = [slot for slot, sweep in sweeps.items() if sweep.due_at <= now]
+    return [sweeps.pop(slot).keys for slot in due_slots]

@@ -19,12 +19,11 @@
 --
 -- Returns the reply of `main`.
 
-local lock_key, grants_key, counter_key, record_key = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-
+-- include record_keys
 -- include record_entries
 -- include record_recover
 
-local reply = main({(table.unpack or unpack)(KEYS, 5)})
+local reply = main(main_keys)
 
 -- include record_update
 

@@ -1,12 +1,12 @@
 -- record.lua for acquire.lua and shared_acquire.lua, with a fast path for a free lock.
 
-local lock_key, grants_key, counter_key, record_key = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local token, downgrade_flag = ARGV[1], ARGV[5]
 
+-- include record_keys
 -- include record_entries
 -- include record_recover
 
-local reply = main({(table.unpack or unpack)(KEYS, 5)})
+local reply = main(main_keys)
 
 local is_new_lease = reply[1] == 1 and reply[4] == 0
 if is_new_lease and not first_entry and not downgrade_flag then
@@ -16,7 +16,7 @@ if is_new_lease and not first_entry and not downgrade_flag then
   local is_shared = string.find(token, '[rws]%d*$', -11)
   if has_record then
     -- include record_purge
-    purge_record(now_ms, '10')
+    purge_record(now_ms, '100')
   end
   add_entry(token .. '/' .. fencing_str, is_shared and 's' or 'e', now_ms + reply[3])
   -- A read-write lock or a semaphore may have admitted other waiters after the caller.

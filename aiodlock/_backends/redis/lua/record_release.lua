@@ -1,18 +1,18 @@
 -- record.lua for release.lua and shared_release.lua, with a fast path for a lock's only holder.
 
-local lock_key, grants_key, counter_key, record_key = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local token, mode = ARGV[1], ARGV[2]
 
+-- include record_keys
 -- include record_entries
 -- include record_recover
 
-local reply = main({(table.unpack or unpack)(KEYS, 5)})
+local reply = main(main_keys)
 
 if mode ~= 'r' and first_entry and not second_entry and is_entry_of(first_entry, token) then
   remove_entry(first_entry)
   local has_left_lock_free = reply[2] == false
   if redis.call('EXISTS', record_key) == 0 then
-    redis.call('EXPIRE', counter_key, '86400')  -- As in fencing_counter.lua.
+    -- include record_close
   elseif not has_left_lock_free and redis.call('PTTL', counter_key) ~= -1 then
     redis.call('SET', counter_key, redis.call('GET', counter_key))
   end

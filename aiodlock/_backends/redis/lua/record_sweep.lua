@@ -13,6 +13,6 @@ local record_key, counter_key = KEYS[1], KEYS[2]
 local _, now_ms = read_clock()
 purge_record(now_ms, '1000')  -- A longer script would block the server.
 if redis.call('EXISTS', record_key) == 0 and redis.call('PTTL', counter_key) == -1 then
-  redis.call('EXPIRE', counter_key, '86400')  -- As in fencing_counter.lua.
+  -- include record_close
 end
 return {1}

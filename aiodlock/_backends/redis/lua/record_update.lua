@@ -4,10 +4,12 @@
 -- Only a lease that the request names is recorded. Any other holder may be a client that does not
 -- use the record, and would not remove its entry. A waiter is recorded when it claims its hand-off.
 
+local arguments = ARGV
+
 -- include clock
 
 local function is_argument(text)
-  for _, argument in ipairs(ARGV) do
+  for _, argument in ipairs(arguments) do
     if argument == text then
       return true
     end
@@ -15,7 +17,7 @@ local function is_argument(text)
   return false
 end
 
-local caller = ARGV[1]  -- The owner token, in any script for a read-write lock or a semaphore.
+local caller = arguments[1]  -- In a script for a shared lock, this is the owner token.
 local holder, has_several_holders
 local lease_value, lease_type, expires_at_ms  -- These describe the lease that the request names.
 local _, now_ms = read_clock()
@@ -53,7 +55,7 @@ if lease_value then
   -- A server that is out of memory rejects ZADD, unless the script has already run a write command.
   redis.call('ZREM', record_key, '')
   -- include record_purge
-  purge_record(now_ms, '10')
+  purge_record(now_ms, '100')
   add_entry(lease_value, lease_type, expires_at_ms)
 end
 
@@ -61,7 +63,8 @@ if has_record or lease_value then
   local is_record_empty = redis.call('EXISTS', record_key) == 0
   local is_counter_kept = redis.call('PTTL', counter_key) == -1
   if is_record_empty and is_counter_kept then
-    redis.call('EXPIRE', counter_key, '86400')  -- As in fencing_counter.lua.
+    redis.call('ZREM', record_key, '')  -- As above.
+    -- include record_close
   elseif not is_record_empty and not is_counter_kept then
     -- The counter is missing after a restore on an empty server. One of another type is left alone.
     local counter = redis.pcall('GET', counter_key) or '0'

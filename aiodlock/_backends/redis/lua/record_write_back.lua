@@ -1,24 +1,11 @@
 -- The part of record_recover.lua that writes a lock back from its entries, and removes those that
 -- are no longer valid. This file is not a standalone script.
+--
+-- A DEL is undone too. The server's count of evictions cannot rule out an eviction, because it starts
+-- again after a restart, a failover, a slot move or CONFIG RESETSTAT.
 
 -- include clock
 -- include extend_ttl
--- include read_info
-
--- Return whether a key that was written at `time_us` cannot have been evicted, and so was deleted on
--- purpose. The server counts only its own evictions, since it started.
-local function is_eviction_ruled_out(time_us)
-  if not string.find(read_info('stats'), '\nevicted_keys:0\r', 1, true) then
-    return false
-  end
-  local server_info = read_info('server')
-  local now_s = tonumber(string.match(server_info, '\nserver_time_usec:(%d+)%d%d%d%d%d%d'))
-  local uptime_s = tonumber(string.match(server_info, '\nuptime_in_seconds:(%d+)'))
-  local was_running = now_s and uptime_s and time_us >= (now_s - uptime_s) * 1000000
-  local is_standalone = string.find(server_info, '_mode:standalone', 1, true)
-  local was_promoted = not string.find(read_info('replication'), '\nsecond_repl_offset:-1', 1, true)
-  return was_running and is_standalone and not was_promoted
-end
 
 local function parse_entry(entry)
   local owner, fencing_str, lease_type, expiry_str =
@@ -59,9 +46,8 @@ end
 table.sort(leases, function(first, second) return first.fencing_token > second.fencing_token end)
 
 local _, now_ms = read_clock()
-local was_deleted = is_eviction_ruled_out(leases[#leases].fencing_token)
 -- The two keys of a read-write lock or a semaphore are evicted separately.
-local has_lock_key = redis.call('EXISTS', lock_key) == 1
+local has_holders = redis.call('EXISTS', lock_key) == 1
 local max_holders = math.huge
 local holder_count = 0
 -- A server that is out of memory rejects SET and ZADD, unless the script has already run a write
@@ -69,8 +55,8 @@ local holder_count = 0
 redis.call('ZREM', record_key, '')
 for _, lease in ipairs(leases) do
   local ttl_ms = lease.expiry_str - now_ms
-  local is_held = ttl_ms > 0 and not was_deleted
-  if is_held and has_lock_key then
+  local is_held = ttl_ms > 0
+  if is_held and has_holders then
     is_held = tonumber(redis.pcall('ZSCORE', lock_key, lease.owner))
   elseif is_held then
     max_holders = math.min(max_holders, lease.max_holders)
