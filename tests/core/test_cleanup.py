@@ -50,9 +50,10 @@ class ReleaseSpy:
         self.names.append(acquisition.name)
         self.in_flight += 1
         self.max_in_flight = max(self.max_in_flight, self.in_flight)
+        error = self.errors.get(acquisition.name)
         try:
             await asyncio.sleep(self.delay_s)
-            if error := self.errors.get(acquisition.name):
+            if error:
                 await asyncio.sleep(0.01)
                 raise error
             return await self._release(acquisition, **options)
@@ -172,6 +173,38 @@ async def test_close_makes_a_last_attempt_for_a_failed_release(
     spy.errors.clear()
     await client.aclose()
     assert await is_clean(redis)
+
+
+@pytest.mark.parametrize("count", [1, 4 * MAX_IN_FLIGHT])
+async def test_retry_that_is_in_flight_is_not_the_last_attempt(
+    client: LockClient, spy: ReleaseSpy, redis: Redis, count: int
+) -> None:
+    """The requests in flight are lost, although the server is back when the client closes."""
+    leases = await acquire_many(client, count, ttl=600)
+    spy.delay_s = 2
+    spy.errors = {lease.name: TransientError("request timed out") for lease in leases}
+    for lease in leases:
+        get_controller(lease).release_in_background()
+    await asyncio.sleep(3.5)
+    assert spy.in_flight
+    spy.errors.clear()
+    await client.aclose()
+    assert await is_clean(redis)
+
+
+@pytest.mark.parametrize("count", [1, 60])
+@pytest.mark.parametrize("age_s", [0.1, 1.9, 3.5])
+async def test_close_in_an_outage_waits_for_the_request_in_flight_and_one_more(
+    client: LockClient, server: LockServer, count: int, age_s: float
+) -> None:
+    leases = await acquire_many(client, count, ttl=600)
+    server.pause()
+    for lease in leases:
+        get_controller(lease).release_in_background()
+    await asyncio.sleep(age_s)
+    started_at = time.monotonic()
+    await client.aclose()
+    assert time.monotonic() - started_at <= 2 * 2
 
 
 async def test_denied_release_is_not_retried_forever(client: LockClient, spy: ReleaseSpy) -> None:
