@@ -18,7 +18,6 @@ from tests.support.redis.model import (
 from tests.support.redis.shared_model import SharedRedisModel
 
 _UNDECIDED: Final = 0
-_NEVER: Final = 1
 
 
 class _Lease(NamedTuple):
@@ -56,9 +55,8 @@ class RestoreRedisModel(SharedRedisModel):
         end_ms = int(stored_end) if stored_id == self.run_id else _UNDECIDED
         uptime_s = max(0, (self.now_us - self.started_us) // 1_000_000)
         is_new = uptime_s < 60 or previous_id not in (b"", self.run_id)
-        if end_ms > self.now_ms + int(grace_ms):
-            end_ms = _NEVER
-        elif end_ms == _UNDECIDED and is_new:
+        was_clock_set_back = end_ms > self.now_ms + int(grace_ms)
+        if was_clock_set_back or (end_ms == _UNDECIDED and is_new):
             end_ms = self.now_ms + int(grace_ms)
         if end_ms != _UNDECIDED:
             self.put(record, b"%s %d" % (self.run_id, end_ms), None)
