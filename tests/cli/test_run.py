@@ -519,7 +519,7 @@ async def test_exception_in_run_kills_command() -> None:
             async with (
                 asyncio.timeout(RUN_TIMEOUT_S),
                 _run_process.spawn_child(
-                    COMMAND_IGNORING_SIGTERM, os.environ, "test:1", signals, lambda: True
+                    COMMAND_IGNORING_SIGTERM, os.environ, signals, lambda: True
                 ) as child,
             ):
                 raise ZeroDivisionError
