@@ -17,6 +17,7 @@ from ._core.errors import (
     WrongLockTypeError,
 )
 from ._core.events import (
+    AcquiredEvent,
     JobFailedEvent,
     LockEvent,
     LockKind,
@@ -41,6 +42,7 @@ __all__ = [
     "UNSET",
     "Access",
     "AcquireContextManager",
+    "AcquiredEvent",
     "Backoff",
     "Election",
     "Holder",

@@ -19,6 +19,7 @@ class CommonClientOptions(TypedDict, total=False):
     prefix: str
     plain_keys: bool
     ttl: float | timedelta | None
+    max_hold: float | timedelta | None
     wait_timeout: float | timedelta | None
     request_timeout: float | timedelta
     label: str | None

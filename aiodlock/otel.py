@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib.metadata
+import os
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 try:
     from opentelemetry import metrics, trace
@@ -12,11 +14,19 @@ except ModuleNotFoundError:
     raise ImportError(
         'aiodlock.otel requires OpenTelemetry: pip install "aiodlock[otel]"'
     ) from None
-from opentelemetry.metrics import Histogram, Meter, MeterProvider
+from opentelemetry.metrics import CallbackOptions, Histogram, Meter, MeterProvider, Observation
 from opentelemetry.trace import Span, StatusCode, TracerProvider
 
+from ._core import clock
 from ._core.errors import LOST_REASON_MESSAGES
-from ._core.events import JobFailedEvent, LockEvent, LostEvent, NotAcquiredEvent, Observer
+from ._core.events import (
+    AcquiredEvent,
+    JobFailedEvent,
+    LockEvent,
+    LostEvent,
+    NotAcquiredEvent,
+    Observer,
+)
 from ._core.validation import describe_value
 
 __all__ = ["OtelObserver"]
@@ -52,6 +62,18 @@ _KIND_ATTRIBUTE: Final = "aiodlock.lock.kind"
 _OUTCOME_ATTRIBUTE: Final = "aiodlock.lock.outcome"
 _ERROR_ATTRIBUTE: Final = "error.type"
 _REASON_ATTRIBUTE: Final = "aiodlock.lock.lost_reason"
+
+
+class _Hold(NamedTuple):
+    attributes: dict[str, str]
+    acquired_at: float
+    loop: asyncio.AbstractEventLoop
+    pid: int
+
+
+# The leases that should not be held for long, keyed by acquisition ID. All observers share them,
+# because a meter calls only the first callback that was registered for a gauge.
+_holds: Final[dict[int, _Hold]] = {}
 
 
 class OtelObserver(Observer):
@@ -122,6 +144,17 @@ class OtelObserver(Observer):
         self._failures = meter.create_counter(
             "aiodlock.job.failures", "{run}", "Failed job runs, by error type."
         )
+        self._unconfirmed_releases = meter.create_counter(
+            "aiodlock.lock.unconfirmed_releases",
+            "{release}",
+            "Releases for which the server did not confirm that it still had the lease.",
+        )
+        meter.create_observable_gauge(
+            "aiodlock.lock.oldest_hold.age",
+            [_observe_oldest_holds],
+            "s",
+            "Age of the process's oldest lease, except those that are held long on purpose.",
+        )
 
     # Each callback updates spans before metrics. Recording a metric calls the user's
     # `name_attribute` function, and an exception from that function must not leave a span open.
@@ -131,7 +164,7 @@ class OtelObserver(Observer):
             "aiodlock.lock.wait", attributes=_build_span_attributes(event)
         )
 
-    def acquired(self, event: LockEvent) -> None:
+    def acquired(self, event: AcquiredEvent) -> None:
         wait_span = self._wait_spans.pop(event.acquisition, trace.INVALID_SPAN)
         links = []
         if wait_span is not trace.INVALID_SPAN:
@@ -141,6 +174,10 @@ class OtelObserver(Observer):
         )
         _end_span(wait_span, "acquired")
         self._record_wait_metrics(event, "acquired")
+        if not event.is_long_lived:
+            attributes = self._build_lock_attributes(event)
+            loop = asyncio.get_running_loop()
+            _holds[event.acquisition] = _Hold(attributes, clock.now(), loop, os.getpid())
 
     def not_acquired(self, event: NotAcquiredEvent) -> None:
         wait_span = self._wait_spans.pop(event.acquisition, trace.INVALID_SPAN)
@@ -177,10 +214,15 @@ class OtelObserver(Observer):
         self._end_hold(event, "lost")
         self._losses.add(1, self._build_metric_attributes(event, _REASON_ATTRIBUTE, reason))
 
+    def release_unconfirmed(self, event: LockEvent) -> None:
+        self._hold_spans.get(event.acquisition, trace.INVALID_SPAN).add_event("release unconfirmed")
+        self._unconfirmed_releases.add(1, self._build_lock_attributes(event))
+
     def released(self, event: LockEvent) -> None:
         self._end_hold(event, "released")
 
     def _end_hold(self, event: LockEvent, outcome: str) -> None:
+        _holds.pop(event.acquisition, None)
         hold_span = self._hold_spans.pop(event.acquisition, trace.INVALID_SPAN)
         _end_span(hold_span, outcome)
         attributes = self._build_metric_attributes(event, _OUTCOME_ATTRIBUTE, outcome)
@@ -192,11 +234,26 @@ class OtelObserver(Observer):
         self._acquisitions.add(1, attributes)
 
     def _build_metric_attributes(self, event: LockEvent, key: str, value: str) -> dict[str, str]:
-        """Return the low-cardinality attributes for a metric."""
-        attributes: dict[str, str] = {_KIND_ATTRIBUTE: event.kind, key: value}
+        return {**self._build_lock_attributes(event), key: value}
+
+    def _build_lock_attributes(self, event: LockEvent) -> dict[str, str]:
+        """Return the low-cardinality attributes that every metric has."""
+        attributes: dict[str, str] = {_KIND_ATTRIBUTE: event.kind}
         if self._name_attribute is not None:
             attributes[_NAME_ATTRIBUTE] = self._name_attribute(event.name)
         return attributes
+
+
+def _observe_oldest_holds(_: CallbackOptions) -> list[Observation]:
+    """Return the age of the oldest lease for each set of attributes. Runs in any thread."""
+    oldest: dict[tuple[tuple[str, str], ...], _Hold] = {}
+    for acquisition, hold in _holds.copy().items():  # In order of acquisition.
+        if hold.loop.is_closed() or hold.pid != os.getpid():
+            _holds.pop(acquisition, None)  # No event reports the end of such a lease.
+        else:
+            oldest.setdefault(tuple(hold.attributes.items()), hold)
+    now = clock.now()
+    return [Observation(now - hold.acquired_at, hold.attributes) for hold in oldest.values()]
 
 
 def _create_duration_histogram(meter: Meter, name: str, description: str) -> Histogram:

@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from .errors import NoMajorityError
-from .tokens import Access, identify_owner, parse_access_mode, parse_lock_value
+from .tokens import Access, identify_owner, is_cooldown, parse_access_mode, parse_lock_value
 
 
 class GraceStatus(NamedTuple):
@@ -126,6 +126,12 @@ class LockSnapshot(NamedTuple):
     A transaction that called `Lease.guard` blocks the next holder until it commits or rolls back,
     even after the lease has ended. This field is filled in only if `include_waiters` is true.
     """
+
+    @property
+    def longest_hold(self) -> float | None:
+        """How long the oldest listed holder has had the lock. None if unknown or in a cooldown."""
+        ages = [record.held_for for record in self.holders if not is_cooldown(record.value)]
+        return max((age for age in ages if age is not None), default=None)
 
 
 class NameListing(NamedTuple):

@@ -741,6 +741,38 @@ async def operations_survive_lost_reply(harness: BackendHarness) -> None:
 
 
 @contract_case
+async def repeated_release_raises_only_after_an_overlap(harness: BackendHarness) -> None:
+    """A release whose reply is lost is unconfirmed, unless it shows that another holder overlapped.
+
+    Only an exclusive lock whose fencing tokens are timestamps can show that.
+    """
+    recorder = RecordingObserver()
+    locks, network = await harness.new_proxied_client(observer=recorder, **timeout_options())
+    other_client = await new_client(harness)
+    async with locks.lock("a"):
+        pass
+    async with locks.lock("a"):
+        await asyncio.sleep(0.1)
+        waiter = asyncio.create_task(other_client.lock("a").acquire())
+        await asyncio.sleep(0.1)
+        network.drop_replies("release")
+    await (await waiter).release()
+    assert recorder.event_names[-2:] == ["release_unconfirmed", "released"]
+
+    lease = await locks.lock("a").acquire()
+    await harness.delete("a")
+    async with other_client.lock("a"):
+        await asyncio.sleep(0.5)
+        network.drop_replies("release")
+        assert await lease.release() is False
+    controller = get_controller(lease)
+    if controller.runtime.backend.has_timestamp_tokens and controller.access is None:
+        assert await lease.wait_lost() is LostReason.STOLEN
+    else:
+        assert recorder.event_names[-2:] == ["release_unconfirmed", "released"]
+
+
+@contract_case
 async def late_acquire_request_cannot_take_released_lock(harness: BackendHarness) -> None:
     """The first request reaches the server only after its retry was granted and released."""
     locks, network = await harness.new_proxied_client(**timeout_options())

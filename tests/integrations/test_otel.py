@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 from opentelemetry.sdk.metrics import MeterProvider
@@ -24,9 +26,11 @@ from aiodlock import (
 )
 from aiodlock.otel import OtelObserver
 from tests.conftest import MakeClient
+from tests.support.holders import warm_up
 from tests.support.polling import wait_for_cancellation, wait_until
 from tests.support.processes import base as processes
 from tests.support.proxy import ChaosProxy
+from tests.support.redis.traffic import drop_script_replies
 
 URL = "memory://"
 
@@ -281,3 +285,44 @@ except ImportError as error:
 """
     message = 'aiodlock.otel requires OpenTelemetry: pip install "aiodlock[otel]"\n'
     assert processes.run_script(script) == (0, message, "")
+
+
+def get_ages(telemetry: Telemetry) -> dict[str, float]:
+    points = telemetry.points("aiodlock.lock.oldest_hold.age")
+    return {point.attributes["aiodlock.lock.kind"]: round(point.value) for point in points}
+
+
+async def test_gauge_gives_the_oldest_hold_of_all_clients(
+    telemetry: Telemetry, locks: LockClient, make_client: MakeClient
+) -> None:
+    other = make_client(observer=telemetry.observer())
+    async with locks.election("leader"), locks.lock("endless", max_hold=math.inf):
+        await asyncio.sleep(3)
+        oldest = await other.lock("a").acquire()
+        await asyncio.sleep(5)
+        async with locks.lock("b"), locks.read_lock("c"):
+            await asyncio.sleep(2)
+            assert get_ages(telemetry) == {"lock": 7, "read": 2}
+            await oldest.release()
+            assert get_ages(telemetry) == {"lock": 2, "read": 2}
+        assert get_ages(telemetry) == {}
+
+
+async def test_gauge_omits_leases_that_a_fork_inherited(
+    telemetry: Telemetry, locks: LockClient
+) -> None:
+    async with locks.lock("a"):
+        with mock.patch("os.getpid", return_value=-1):
+            assert get_ages(telemetry) == {}
+
+
+async def test_unconfirmed_release_is_counted(
+    telemetry: Telemetry, make_client: MakeClient, proxy: ChaosProxy
+) -> None:
+    locks = await warm_up(make_client(proxy.url, observer=telemetry.observer()))
+    async with locks.lock("a"):
+        drop_script_replies(proxy, "release")
+    counts = telemetry.counted("aiodlock.lock.unconfirmed_releases", "aiodlock.lock.kind")
+    assert counts == {"lock": 1}
+    (event,) = telemetry.spans("aiodlock.lock.hold")[-1].events
+    assert event.name == "release unconfirmed"

@@ -22,6 +22,9 @@ from aiodlock import Lease, LeaseLostError, LockClient, ServerUnreachableError
 from aiodlock.otel import OtelObserver
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
+from tests.support.holders import warm_up
+from tests.support.proxy import ChaosProxy
+from tests.support.redis.traffic import drop_script_replies
 
 pytestmark = [pytest.mark.deep, pytest.mark.virtual]
 
@@ -38,6 +41,10 @@ ALERTS = {
     "LockWaitsAreLong": {
         "exp_labels": {"aiodlock_lock_name": "slow"},
         "exp_annotations": {"summary": "More than 1% of lock waits in shop take over 5 s"},
+    },
+    "LockHeldTooLong": {
+        "exp_labels": {"aiodlock_lock_name": "hung"},
+        "exp_annotations": {"summary": "shop has held a lock for over 10 minutes"},
     },
     "LockJobFailing": {
         "exp_labels": {"aiodlock_lock_name": "report", "error_type": "KeyError"},
@@ -97,6 +104,21 @@ async def scrape_after_outage(make_client: MakeClient, server: LockServer) -> li
         provider.shutdown()
 
 
+async def scrape_hung_holder(make_client: MakeClient, proxy: ChaosProxy) -> list[Sample]:
+    """Lose the reply to a release, and then hold a lock for a minute."""
+    provider = MeterProvider([PrometheusMetricReader()])
+    observer = OtelObserver(meter_provider=provider, name_attribute=str)
+    locks = await warm_up(make_client(proxy.url, observer=observer))
+    try:
+        async with locks.lock("unconfirmed"):
+            drop_script_replies(proxy, "release")
+        async with locks.lock("hung"):
+            await asyncio.sleep(60)
+            return scrape()
+    finally:
+        provider.shutdown()
+
+
 async def scrape_healthy_deployment(make_client: MakeClient) -> list[Sample]:
     """Run jobs, an election and a partitioner on two instances, and shut them down."""
 
@@ -127,6 +149,7 @@ async def scrape_healthy_deployment(make_client: MakeClient) -> list[Sample]:
             tasks.append(asyncio.create_task(share(locks)))
             await asyncio.sleep(10)
         await asyncio.sleep(120)
+        assert not any("oldest_hold" in sample.name for sample in scrape())
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
@@ -174,10 +197,11 @@ def run_promtool(*arguments: str | Path) -> None:
 
 
 async def test_guide_matches_the_exporter_and_its_alerts_fire(
-    make_client: MakeClient, server: LockServer, tmp_path: Path
+    make_client: MakeClient, server: LockServer, proxy: ChaosProxy, tmp_path: Path
 ) -> None:
     samples = await scrape_after_incidents(make_client)
-    metrics = {re.sub("_(bucket|count|sum)$", "", sample.name) for sample in samples}
+    hung = await scrape_hung_holder(make_client, proxy)
+    metrics = {re.sub("_(bucket|count|sum)$", "", sample.name) for sample in samples + hung}
     table = dict(re.findall(r"^\| `(\w+)` \| \w+ \| `(\w+)` \|$", GUIDE, re.MULTILINE))
     assert set(table) == metrics
     for metric, label in table.items():
@@ -206,5 +230,6 @@ async def test_guide_matches_the_exporter_and_its_alerts_fire(
     failing = {"LockAcquisitionsFailing"}
     firing = {19: set(), 20: failing, 35: set(), 41: failing, 55: set()}
     cases.append(build_rule_test(outage, [0] * 20 + [1] * 20 + [2] * 20, firing))
+    cases.append(build_rule_test(hung, range(30), {9: set(), 11: {"LockHeldTooLong"}}))
     tests.write_text(json.dumps({"rule_files": [str(rules)], "tests": cases}))
     run_promtool("test", "rules", tests)

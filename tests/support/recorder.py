@@ -28,6 +28,7 @@ class RecordingObserver(Observer):
     at_risk = partialmethod(_record, "at_risk")
     job_failed = partialmethod(_record, "job_failed")
     lost = partialmethod(_record, "lost")
+    release_unconfirmed = partialmethod(_record, "release_unconfirmed")
     released = partialmethod(_record, "released")
 
     @property

@@ -142,6 +142,7 @@ def _merge_holder_records(
     return base_record._replace(
         ttl_left=deciding_record.ttl_left,
         fencing_token=fencing_token if is_token_agreed else None,
+        held_for=base_record.held_for if is_token_agreed else None,
         access="read" if is_reader else deciding_record.access,
     )
 

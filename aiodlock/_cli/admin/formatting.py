@@ -17,7 +17,16 @@ from aiodlock._core.tokens import Access, is_ticket
 from aiodlock._core.validation import validate_name, validate_plain_key
 from aiodlock._recipes.partition.group import compute_quota, is_member, list_members_by_age
 
-LOCK_TABLE_HEADER: Final = ("name", "state", "holder", "ttl", "waiters", "wait", "fencing token")
+LOCK_TABLE_HEADER: Final = (
+    "name",
+    "state",
+    "holder",
+    "age",
+    "ttl",
+    "waiters",
+    "wait",
+    "fencing token",
+)
 TRUNCATABLE_COLUMNS: Final = (LOCK_TABLE_HEADER.index("name"), LOCK_TABLE_HEADER.index("holder"))
 """The columns that may be truncated. Numbers are never truncated, as they could be misread."""
 # A client ID has 32 hex digits. The first 8 are enough to tell clients apart and to search logs.
@@ -188,6 +197,7 @@ def build_lock_row(report: LockReport) -> tuple[str, ...]:
         escape_control_chars(report.name),
         format_state_column(report),
         _format_holder_column(report),
+        _format_age_column(report.snapshot),
         ttl,
         str(report.snapshot.waiters),
         "-" if wait is None else format_duration(wait),
@@ -283,6 +293,7 @@ def report_to_json(report: LockReport) -> dict[str, Any]:
         "holder": first.get("holder"),
         "ttl_left": first.get("ttl_left"),
         "fencing_token": first.get("fencing_token"),
+        "held_for": snapshot.longest_hold,
         "holders": [_holder_to_json(record) for record in snapshot.holders],
         "holder_count": snapshot.holder_count,
         "permits": report.permits,
@@ -347,6 +358,13 @@ def _format_holder_column(report: LockReport) -> str:
     if snapshot.undecided:
         return "unknown"
     return "none" + _format_minority_holder_note(snapshot)
+
+
+def _format_age_column(snapshot: LockSnapshot) -> str:
+    if all(tokens.is_cooldown(record.value) for record in snapshot.holders):
+        return "-"
+    age = snapshot.longest_hold
+    return "unknown" if age is None else format_duration(age)
 
 
 def _summarize_holders(snapshot: LockSnapshot) -> str:

@@ -1,0 +1,40 @@
+"""The error for an unknown keyword argument, with advice if the keyword is redis-py's."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final, TypedDict
+
+_EXTEND_ADVICE: Final = "Pass 'ttl' to extend(), which ensures that at least that much time remains"
+# The keywords of redis-py's `Redis.lock`, `Lock.acquire` and `Lock.extend`. None is accepted as an
+# alias, because the closest option behaves differently.
+_REDIS_PY_ADVICE: Final = {
+    "timeout": (
+        "Create the lock with 'ttl' (renewed while the holder runs) or 'max_hold' (a fixed limit). "
+        "To limit the wait for the lock, use 'wait_timeout'"
+    ),
+    "blocking_timeout": "Use 'wait_timeout'",
+    "blocking": "For a single attempt, use try_acquire() or 'wait_timeout=0'",
+    "sleep": "Waiters are notified. To poll instead, create the lock with 'retry=Backoff(...)'",
+    "token": "Each lease gets its own 'owner_token'. To name the holder, set the client's 'label'",
+    "thread_local": "Remove it. Each acquisition returns its own lease",
+    "lock_class": "Remove it. The client's methods choose the type of lock",
+    "raise_on_release_error": "Remove it, and catch LeaseLostError around the block",
+    "additional_time": _EXTEND_ADVICE,
+    "replace_ttl": _EXTEND_ADVICE,
+}
+
+
+class NoOptions(TypedDict):
+    """With `**unknown: Unpack[NoOptions]`, type checkers still reject every unknown keyword."""
+
+
+def make_keyword_error(unknown: Collection[str]) -> TypeError:
+    """Build the error for a call with the keywords `unknown`, which must not be empty."""
+    sentences = []
+    for keyword in sorted(unknown):
+        sentence = f"Got an unexpected keyword argument {keyword!r}"
+        if keyword in _REDIS_PY_ADVICE:
+            sentence += f", which is redis-py's. {_REDIS_PY_ADVICE[keyword]}"
+        sentences.append(sentence)
+    return TypeError(". ".join(sentences))

@@ -1,0 +1,59 @@
+"""The warning about a holder that may be hung.
+
+The watchdog asks for it whenever it extends a lease, so a lock needs no timer for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from typing import Final
+
+from . import clock
+from .background_loop import Caller
+from .controller import LeaseController
+from .logs import logger
+from .stacks import Stack, capture_stack, capture_task_stack, capture_thread_stack
+
+_LONG_HOLD_S: Final = 600.0
+_LONG_HOLD: Final = (
+    "Lock %r has been held for %.0f s, and is renewed until it is released. To stop a holder that "
+    "hangs, set 'max_hold' on the lock or the client. If this is intended, pass max_hold=math.inf."
+    "\n%s"
+)
+
+
+def warn_if_held_long(controller: LeaseController) -> None:
+    """Log a warning, once per lease, if a lease without a limit has been held unusually long."""
+    held_s = clock.now() - controller.acquired_at
+    if held_s < _LONG_HOLD_S or controller.was_reported_as_long:
+        return
+    if controller.options.is_long_lived or not controller.is_held_indefinitely:
+        return
+    controller.was_reported_as_long = True
+    fields = {**controller.log_fields, "lock_held_for": held_s}
+    logger.warning(_LONG_HOLD, controller.name, held_s, _locate_holder(controller), extra=fields)
+
+
+def _locate_holder(controller: LeaseController) -> str:
+    owner = controller.owner or controller.acquiring_thread
+    if owner is None and controller.acquiring_task_ref is not None:
+        owner = controller.acquiring_task_ref()
+    if isinstance(owner, asyncio.Task) and not owner.done():
+        return _format_stack(f"Task {owner.get_name()!r}", capture_task_stack(owner))
+    if isinstance(owner, Caller) and not owner.has_finished:
+        thread = owner.thread
+        if isinstance(thread, threading.Thread):
+            return _format_stack(f"Thread {thread.name!r}", capture_thread_stack(thread.ident or 0))
+        return _format_stack("Its greenlet", capture_stack(getattr(thread, "gr_frame", None)))
+    return "The task or thread that acquired it has ended without releasing it."
+
+
+def _format_stack(owner: str, stack: Stack) -> str:
+    # Omit the source lines, because reading them would block the event loop.
+    lines = [
+        f'  File "{frame.f_code.co_filename}", line {line_number}, in {frame.f_code.co_name}'
+        for frame, line_number in stack
+    ]
+    location = "\n".join(lines) or "  (not available)"
+    return f"{owner} is at (most recent call last):\n{location}"
