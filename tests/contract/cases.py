@@ -845,10 +845,20 @@ async def inspect_reports_holder(harness: BackendHarness) -> None:
         info = await other_client.lock("a").inspect()
         holder = lease.holder
         access = info.holders[0].access  # Depends on the lock type under test.
-        holders = (Holder(holder, info.ttl_left, lease.fencing_token, access),)
+        holders = (Holder(holder, info.ttl_left, lease.fencing_token, access, info.held_for),)
         assert info == LockInfo(
-            True, holder, info.ttl_left, lease.fencing_token, 0, info.votes, holders
+            True,
+            holder,
+            info.ttl_left,
+            lease.fencing_token,
+            0,
+            info.votes,
+            holders,
+            held_for=info.held_for,
         )
+        knows_age = info.votes or get_controller(lease).runtime.backend.has_timestamp_tokens
+        assert (info.held_for is not None) == bool(knows_age)
+        assert 0 <= (info.held_for or 0) < 10
         assert info.ttl_left is not None
         assert 20 < lease.remaining < info.ttl_left <= 30
 

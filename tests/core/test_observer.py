@@ -405,7 +405,10 @@ async def test_interrupted_release_emits_released_once(
     proxy.black_hole()
     with pytest.raises(ServerUnreachableError):
         await lease.release()
-    assert recorder.event_names == ["waiting", "acquired", "released"] * 2
+    assert recorder.event_names == [
+        *("waiting", "acquired", "released"),
+        *("waiting", "acquired", "release_unconfirmed", "released"),
+    ]
     assert recorder.last("released").held_for == approx_s(0)
 
 
