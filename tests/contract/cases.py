@@ -740,7 +740,7 @@ async def operations_survive_lost_reply(harness: BackendHarness) -> None:
     assert await harness.leftovers(ignore_tombstones=True) == []
 
 
-@contract_case
+@timed_case
 async def repeated_release_raises_only_after_an_overlap(harness: BackendHarness) -> None:
     """A release whose reply is lost is unconfirmed, unless it shows that another holder overlapped.
 
@@ -759,10 +759,12 @@ async def repeated_release_raises_only_after_an_overlap(harness: BackendHarness)
     await (await waiter).release()
     assert recorder.event_names[-2:] == ["release_unconfirmed", "released"]
 
+    # The first client has lost a connection, so it could find the loss before its release.
+    locks, network = await harness.new_proxied_client(observer=recorder, **timeout_options())
     lease = await locks.lock("a").acquire()
     await harness.delete("a")
     async with other_client.lock("a"):
-        await asyncio.sleep(0.5)
+        await asyncio.sleep(2)
         network.drop_replies("release")
         assert await lease.release() is False
     controller = get_controller(lease)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import contextlib
 import math
@@ -21,7 +22,7 @@ from aiodlock.fastapi import Locked, install
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.integrations.fastapi_apps import get
-from tests.support.internals import _clock, _long_hold
+from tests.support.internals import _clock, _long_hold, _run_command
 from tests.support.polling import block_until
 from tests.support.recorder import RecordingObserver
 from tests.support.redis.traffic import logged_warnings
@@ -110,8 +111,15 @@ async def endless(locks: LockClient) -> None:
     await block(locks, max_hold=math.inf)
 
 
+async def run_command(locks: LockClient) -> None:
+    unset = dict.fromkeys(["ttl", "wait", "max_hold", "min_hold", "permits"])
+    args = argparse.Namespace(name="a", read_lock=False, write_lock=False, **unset)
+    async with _run_command._build_lock(locks, args):
+        await hang()
+
+
 PLAIN: list[Use] = [block, manual, permit, reader, multi_lock, adopted, locked, once, request]
-ON_PURPOSE: list[Use] = [election, job, partitioner, endless]
+ON_PURPOSE: list[Use] = [election, job, partitioner, endless, run_command]
 
 
 async def run_for(seconds: float, work: Awaitable[object]) -> None:
