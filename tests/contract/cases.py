@@ -740,6 +740,40 @@ async def operations_survive_lost_reply(harness: BackendHarness) -> None:
     assert await harness.leftovers(ignore_tombstones=True) == []
 
 
+@timed_case
+async def repeated_release_raises_only_after_an_overlap(harness: BackendHarness) -> None:
+    """A release whose reply is lost is unconfirmed, unless it shows that another holder overlapped.
+
+    Only an exclusive lock whose fencing tokens are timestamps can show that.
+    """
+    recorder = RecordingObserver()
+    locks, network = await harness.new_proxied_client(observer=recorder, **timeout_options())
+    other_client = await new_client(harness)
+    async with locks.lock("a"):
+        pass
+    async with locks.lock("a"):
+        await asyncio.sleep(0.1)
+        waiter = asyncio.create_task(other_client.lock("a").acquire())
+        await asyncio.sleep(0.1)
+        network.drop_replies("release")
+    await (await waiter).release()
+    assert recorder.event_names[-2:] == ["release_unconfirmed", "released"]
+
+    # The first client has lost a connection, so it could find the loss before its release.
+    locks, network = await harness.new_proxied_client(observer=recorder, **timeout_options())
+    lease = await locks.lock("a").acquire()
+    await harness.delete("a")
+    async with other_client.lock("a"):
+        await asyncio.sleep(2)
+        network.drop_replies("release")
+        assert await lease.release() is False
+    controller = get_controller(lease)
+    if controller.runtime.backend.has_timestamp_tokens and controller.access is None:
+        assert await lease.wait_lost() is LostReason.STOLEN
+    else:
+        assert recorder.event_names[-2:] == ["release_unconfirmed", "released"]
+
+
 @contract_case
 async def late_acquire_request_cannot_take_released_lock(harness: BackendHarness) -> None:
     """The first request reaches the server only after its retry was granted and released."""
@@ -813,10 +847,20 @@ async def inspect_reports_holder(harness: BackendHarness) -> None:
         info = await other_client.lock("a").inspect()
         holder = lease.holder
         access = info.holders[0].access  # Depends on the lock type under test.
-        holders = (Holder(holder, info.ttl_left, lease.fencing_token, access),)
+        holders = (Holder(holder, info.ttl_left, lease.fencing_token, access, info.held_for),)
         assert info == LockInfo(
-            True, holder, info.ttl_left, lease.fencing_token, 0, info.votes, holders
+            True,
+            holder,
+            info.ttl_left,
+            lease.fencing_token,
+            0,
+            info.votes,
+            holders,
+            held_for=info.held_for,
         )
+        knows_age = info.votes or get_controller(lease).runtime.backend.has_timestamp_tokens
+        assert (info.held_for is not None) == bool(knows_age)
+        assert 0 <= (info.held_for or 0) < 10
         assert info.ttl_left is not None
         assert 20 < lease.remaining < info.ttl_left <= 30
 
