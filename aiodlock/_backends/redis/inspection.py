@@ -46,6 +46,7 @@ _DEFAULT_WAITER_TTL_S: Final = 6.0
 class InspectCall(SimpleScriptCall):
     """Reads a lock's holders and waiter count, and optionally the individual waiters."""
 
+    is_administrative = True
     checks_for_record = True
 
     def __init__(self, name: str, keys: LockKeys, *, include_waiters: bool = False) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
@@ -13,7 +14,8 @@ from redis import Redis as BlockingRedis
 
 from aiodlock import Lease, LeaseLostError, Lock, LockClient, ServerUnreachableError
 from aiodlock.testing import LockServer, lock_server
-from tests.support.internals import _keys
+from tests.mutation.mutant import script_sources
+from tests.support.internals import _keys, _record
 from tests.support.polling import block_until, wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.keys import counter_key, find_name_in_same_slot, get_ttls
@@ -498,3 +500,17 @@ async def test_server_that_cannot_evict_gets_no_record(options: tuple[str, ...])
         assert (await locks.lock("a").inspect()).held
         assert await list_keys_without_ttl(server) == []
         assert await execute_command(server, "PTTL", counter_key("a")) > 0
+
+
+async def test_counter_without_a_ttl_does_not_make_a_client_keep_a_record() -> None:
+    async with lock_server() as server, connect(server.url) as locks:
+        await execute_command(server, "SET", KEYS.fence, 1)
+        assert not (await locks.lock("a").inspect()).held
+        async with locks.lock("b"):
+            assert await list_keys_without_ttl(server) == []
+
+
+async def test_every_script_that_changes_a_lease_is_wrapped() -> None:
+    changes = re.compile(r"'(SET|DEL|ZADD|ZREM|PEXPIRE)', lock_key|extend_ttl\(lock_key")
+    names = {name for name, source in script_sources().items() if changes.search(source)}
+    assert names - _record._WRAPPERS.keys() == {"shared_discard"}

@@ -10,15 +10,15 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from ..keys import LockKeys
-from .protocol import LuaScript, Request, ScriptCall, SimpleScriptCall, pack_args
+from .protocol import LuaScript, Request, ScriptCall, SimpleScriptCall, pack_args, pack_bulk
 from .sweeper import Sweeper
 
 RECORD_REQUIRED: Final = [-1]
 """The reply of `record_check.lua` to a client that must repeat its call with the record."""
 
 _FORGET: Final = LuaScript("record_forget")
-# The wrapper for each script that reads or writes a lock's key, by name. The two discard scripts
-# have none, because they must use only one key.
+# The wrapper for each script that reads or writes a lease, by name. The two discard scripts have
+# none, because they must use only one key.
 _WRAPPERS: Final = {
     "acquire": "record_acquire",
     "adopt": "record",
@@ -36,10 +36,9 @@ _WRAPPERS: Final = {
     "shared_release": "record_release",
     "store_result": "record",
 }
+_EXTEND_SCRIPTS: Final = frozenset({"extend", "shared_extend"})
 _RELEASE_SCRIPTS: Final = frozenset({"release", "shared_release", "store_result"})
 _RESERVING_SCRIPTS: Final = frozenset({"hand_over", "release_with_cooldown"})
-_EXTEND_SCRIPTS: Final = frozenset({"extend", "shared_extend"})
-_MOVABLE_SCRIPTS: Final = _EXTEND_SCRIPTS | _RESERVING_SCRIPTS
 
 
 class LeaseRecord:
@@ -65,32 +64,45 @@ class LeaseRecord:
         locks = [self._get_keys(name) for name in call.get_names()]
         for keys in locks:
             self._plan_sweep(call, keys)
-        packed_keys = b"".join(map(_pack_keys, locks))
-        return request.wrap(_wrap_script(request.script), 4 * len(locks), packed_keys)
+        script = _wrap_script(request.script)
+        if call.script.name != "extend":
+            return request.wrap(script, 4, _pack_keys(locks[0]))
+        slot_keys = b"".join(map(_pack_slot_keys, locks))
+        return request.wrap(script, 1 + 2 * len(locks), pack_bulk(call.key) + slot_keys)
 
-    def build_forget_call(self, call: ScriptCall) -> ScriptCall | None:
-        """Return the call that removes a lease from the record, unless `call` only extends it."""
-        if call.script.name in _EXTEND_SCRIPTS:
+    async def prepare_for_moving_slot(
+        self, call: ScriptCall, execute: Callable[[ScriptCall], Awaitable[object]]
+    ) -> ScriptCall | None:
+        """Return a call without the record to replace one that had too many keys for a moving slot.
+
+        Return None if `call` must wait for the move to end.
+        """
+        replacement = call.to_single_key_call()
+        if not call.skips_record and call.script.name in _EXTEND_SCRIPTS | _RESERVING_SCRIPTS:
+            replacement = call
+        if replacement is None:
             return None
-        keys = self._get_keys(call.name)
-        return SimpleScriptCall(_FORGET, call.name, [keys.record], keys.lock, call.get_owner())
+        if call.script.name not in _EXTEND_SCRIPTS:  # A lease that ends must leave the record.
+            keys = self._get_keys(call.name)
+            await execute(
+                SimpleScriptCall(_FORGET, call.name, [keys.record], keys.lock, call.get_owner())
+            )
+        call.skips_record = True
+        return replacement
 
     async def aclose(self) -> None:
         """Stop removing expired leases."""
         await self._sweeper.aclose()
 
     def _plan_sweep(self, call: ScriptCall, keys: LockKeys) -> None:
-        if call.script.name in _RESERVING_SCRIPTS:
+        if call.acquires_lock:
+            call.on_granted = functools.partial(self._sweeper.add_lease, keys, call.ttl_ms)
+        elif call.script.name in _RESERVING_SCRIPTS:
             self._sweeper.add_reservation(keys, call.ttl_ms)
         elif call.script.name in _RELEASE_SCRIPTS:
             self._sweeper.remove_lease(keys)
         elif call.ttl_ms:
             self._sweeper.add_lease(keys, call.ttl_ms)
-
-
-def can_skip_record(call: ScriptCall) -> bool:
-    """Return whether leaving out the record would let `call` run while its hash slot moves."""
-    return call.script.name in _MOVABLE_SCRIPTS and not call.skips_record
 
 
 @functools.cache
@@ -100,8 +112,13 @@ def _wrap_script(script: LuaScript) -> LuaScript:
     return LuaScript(_WRAPPERS[script.name], main=script)
 
 
-# The result is cached because this runs for every request, usually with the same input.
+# The next two functions are cached because they run for every request, usually with the same input.
 @functools.lru_cache(maxsize=1024)
 def _pack_keys(keys: LockKeys) -> bytes:
     # The lock's own key stays first, because a proxy routes a script by its first key.
     return pack_args(keys.lock, keys.grants, keys.fence, keys.record)
+
+
+@functools.lru_cache(maxsize=1024)
+def _pack_slot_keys(keys: LockKeys) -> bytes:
+    return pack_args(keys.fence, keys.record)

@@ -101,8 +101,10 @@ class Sweeper:
             self._set_timer(max(next_due_at, now + _DELAY_S))
 
     async def _sweep(self, keys: LockKeys) -> bool:
+        call = SimpleScriptCall(_SWEEP, "", [keys.record, keys.fence])
+        call.can_hedge = False  # Closing the client would wait for the duplicate.
         try:
-            await self._execute(SimpleScriptCall(_SWEEP, "", [keys.record, keys.fence]))
+            await self._execute(call)
         except (LockError, TransientError):
             return False
         return True

@@ -1,25 +1,40 @@
--- record.lua for extend.lua. KEYS starts with the four added keys of each lock.
+-- record.lua for extend.lua, with a fast path for a lease that is already recorded. To keep a large
+-- batch short, it has other keys.
+--
+-- KEYS:
+--   The key of the first lock, by which a proxy routes the request.
+--   For each lock, counter_key and record_key.
+--   The keys of `main`, which end with the key of each lock.
 
 local keys = KEYS
--- Each lock has one more key for `main`, and `failover_grace` adds one for the whole call.
-local added_key_count = 4 * math.floor(#keys / 5)
+local lock_count = math.floor((#keys - 1) / 3)  -- This ignores the key of `failover_grace`.
+local grants_key  -- Without it, only an exclusive lock is written back.
 local updates = {}
 
-for n = 1, added_key_count, 4 do
-  local lock_key, grants_key = KEYS[n], KEYS[n + 1]
-  local counter_key, record_key = KEYS[n + 2], KEYS[n + 3]
+for n = 1, lock_count do
+  local lock_key = KEYS[#keys - lock_count + n]
+  local counter_key, record_key = KEYS[2 * n], KEYS[2 * n + 1]
+  local lease_value = ARGV[n + 1]
 
   -- include record_entries
   -- include record_recover
 
-  table.insert(updates, function()
+  updates[n] = function(is_extended, remaining_ms, now_ms)
+    if is_extended and is_exclusive then
+      remove_entry(first_entry)
+      add_entry(lease_value, 'e', now_ms + remaining_ms)
+      return
+    end
     -- include record_update
-  end)
+  end
 end
 
-local reply = main({(table.unpack or unpack)(keys, added_key_count + 1)})
+local reply = main({(table.unpack or unpack)(keys, 2 * lock_count + 2)})
 
-for _, update in ipairs(updates) do
-  update()
+-- include clock
+
+local _, now_ms = read_clock()
+for n, update in ipairs(updates) do
+  update(reply[2 * n - 1] == 1, reply[2 * n], now_ms)
 end
 return reply
