@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -27,8 +27,16 @@ from .connection.protocol import (
 )
 from .connection.record import RECORD_REQUIRED
 from .connection.router import CLUSTER_NODE_MESSAGE, ConnectionRouter
+from .connection.sweeper import SWEEP
 from .eviction import EvictionState
-from .keys import LockKeys, build_keys, escape_glob, parse_lock_name
+from .keys import (
+    LockKeys,
+    build_keys,
+    escape_glob,
+    get_counter_of_record,
+    parse_lock_name,
+    parse_recorded_key,
+)
 from .url import RedisUrl
 
 INSPECT: Final = LuaScript("inspect", prelude="record_check")
@@ -270,13 +278,29 @@ class _NameScan:
             while len(self.names) <= self.limit:
                 command = ("SCAN", cursor, "MATCH", glob, "COUNT", str(_SCAN_COUNT))
                 reply = await self._execute(connection, *command)
-                keys = reply[1]
-                names = (parse_lock_name(decode_text(key), self.prefix) for key in keys)
+                keys = [decode_text(key) for key in reply[1]]
+                for key in tuple(keys):
+                    if counter_key := get_counter_of_record(key):
+                        keys += await self._read_record(connection, key, counter_key)
+                names = (parse_lock_name(key, self.prefix) for key in keys)
                 self.names |= filter_names(names, self.pattern)
                 cursor = decode_text(reply[0])
                 if cursor == "0":
                     break
             await router.verify_primary(connection)
+
+    async def _read_record(
+        self, connection: RedisConnection, record_key: str, counter_key: str
+    ) -> list[str]:
+        """Return the lock keys in a record of leases, some of which may have been evicted."""
+        # No other request visits every slot, so also remove what exited clients have left.
+        with suppress(ResponseError):  # The user may only read, or the slot is moving.
+            await self._execute(connection, "EVAL", SWEEP.source, "2", record_key, counter_key)
+        command = ("ZRANGE", record_key, "[0", "+", "BYLEX", "LIMIT", "0", str(self.limit + 1))
+        entries = []
+        with suppress(ResponseError):
+            entries = await self._execute(connection, *command)
+        return [decode_text(parse_recorded_key(entry)) for entry in entries]
 
     async def _check_has_all_keys(self, connection: RedisConnection) -> None:
         """Raise `TransientError` if the server is one of several primaries in a cluster.

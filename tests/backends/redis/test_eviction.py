@@ -269,9 +269,34 @@ async def test_user_who_may_only_read_can_inspect(cache: LockServer, holder: Loc
         connect(user.url(cache)) as reader,
         holder.lock("a"),
     ):
-        assert (await reader.lock("a").inspect()).held
+        before = await reader.lock("a").inspect()
         evict(cache)
-        assert not (await reader.lock("a").inspect()).held
+        after = await reader.lock("a").inspect()
+        assert after.held
+        assert (after.holder, after.fencing_token) == (before.holder, before.fencing_token)
+        assert not (await reader.lock(find_name_in_same_slot("a")).inspect()).held
+
+
+async def test_listing_writes_evicted_locks_back_for_a_change_of_policy(
+    cache: LockServer, holder: LockClient, rival: LockClient
+) -> None:
+    await (await holder.lock("é{1}", min_hold=600).acquire()).release()
+    evict(cache)
+    await execute_command(cache, "CONFIG", "SET", "maxmemory-policy", "noeviction")
+    async with connect(cache.url) as operator:
+        assert list((await operator.list_locks()).locks) == ["é{1}"]
+    assert not await can_enter(rival, name="é{1}")
+
+
+async def test_listing_frees_a_server_that_expired_leases_have_filled(
+    cache: LockServer, holder: LockClient
+) -> None:
+    async with connect(cache.url) as locks:
+        await (await locks.lock("a").acquire()).hand_over(within=0.05)
+    await asyncio.sleep(0.06)
+    await execute_command(cache, "CONFIG", "SET", "maxmemory", 1)
+    assert (await holder.list_locks()).locks == {}
+    assert await list_keys_without_ttl(cache) == []
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from ..keys import LockKeys
-from .protocol import LuaScript, Request, ScriptCall, SimpleScriptCall, pack_args, pack_bulk
+from .protocol import LuaScript, Request, ScriptCall, SimpleScriptCall, pack_args
 from .sweeper import Sweeper
 
 RECORD_REQUIRED: Final = [-1]
@@ -61,14 +61,16 @@ class LeaseRecord:
         """Return the request to send in place of `request`."""
         if call.skips_record or call.script.name not in _WRAPPERS:
             return request
-        locks = [self._get_keys(name) for name in call.get_names()]
-        for keys in locks:
-            self._plan_sweep(call, keys)
         script = _wrap_script(request.script)
         if call.script.name != "extend":
-            return request.wrap(script, 4, _pack_keys(locks[0]))
-        slot_keys = b"".join(map(_pack_slot_keys, locks))
-        return request.wrap(script, 1 + 2 * len(locks), pack_bulk(call.key) + slot_keys)
+            keys = self._get_keys(call.name)
+            self._plan_sweep(call, keys)
+            return request.wrap(script, 4, _pack_keys(keys))
+        added_keys = [call.key]
+        for keys in call.get_batch_keys():
+            self._sweeper.add_lease(keys, call.ttl_ms)
+            added_keys += keys.fence, keys.record
+        return request.wrap(script, len(added_keys), pack_args(*added_keys))
 
     async def prepare_for_moving_slot(
         self, call: ScriptCall, execute: Callable[[ScriptCall], Awaitable[object]]
@@ -112,13 +114,8 @@ def _wrap_script(script: LuaScript) -> LuaScript:
     return LuaScript(_WRAPPERS[script.name], main=script)
 
 
-# The next two functions are cached because they run for every request, usually with the same input.
+# The result is cached because this runs for every request, usually with the same input.
 @functools.lru_cache(maxsize=1024)
 def _pack_keys(keys: LockKeys) -> bytes:
     # The lock's own key stays first, because a proxy routes a script by its first key.
     return pack_args(keys.lock, keys.grants, keys.fence, keys.record)
-
-
-@functools.lru_cache(maxsize=1024)
-def _pack_slot_keys(keys: LockKeys) -> bytes:
-    return pack_args(keys.fence, keys.record)

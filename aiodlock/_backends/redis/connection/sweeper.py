@@ -18,7 +18,7 @@ from ...._core.tasks import cancel_and_wait, create_shared_task
 from ..keys import LockKeys
 from .protocol import LuaScript, ScriptCall, SimpleScriptCall
 
-_SWEEP: Final = LuaScript("record_sweep")
+SWEEP: Final = LuaScript("record_sweep")
 # The server starts a TTL later than the client does. This is also the least time between sweeps.
 _DELAY_S: Final = 0.5
 _CALLS_PER_STEP: Final = 100
@@ -101,7 +101,7 @@ class Sweeper:
             self._set_timer(max(next_due_at, now + _DELAY_S))
 
     async def _sweep(self, keys: LockKeys) -> bool:
-        call = SimpleScriptCall(_SWEEP, "", [keys.record, keys.fence])
+        call = SimpleScriptCall(SWEEP, "", [keys.record, keys.fence])
         call.can_hedge = False  # Closing the client would wait for the duplicate.
         try:
             await self._execute(call)

@@ -3,10 +3,26 @@
 -- include record_keys
 -- include record_entries
 
--- Ignore errors, because the user or the server may allow only reads.
-pcall(function()
+local is_up_to_date = pcall(function()
   -- include record_recover
   -- include record_update
 end)
 
-return main(main_keys)
+local snapshot = main(main_keys)
+
+-- If the user or the server allows only reads, list the holders of an evicted lock from the record.
+local HOLDER_COUNT, LISTED_COUNT, HEADER_LENGTH = 2, 5, 7
+if not is_up_to_date and snapshot[HOLDER_COUNT] == 0 and redis.call('PTTL', counter_key) == -1 then
+  local now_ms = math.floor(snapshot[1] / 1000)
+  for _, entry in ipairs(find_entries(lock_prefix, '200')) do
+    local lease_value, lease_type, expiry_str = string.match(entry, '^(.*)(%a)(%d+)$', #lock_prefix + 1)
+    if tonumber(expiry_str) > now_ms then
+      table.insert(snapshot, HEADER_LENGTH + 1, lease_value)
+      table.insert(snapshot, HEADER_LENGTH + 2, expiry_str - now_ms)
+      table.insert(snapshot, HEADER_LENGTH + 3, lease_type == 'd' and 1 or 0)
+      snapshot[HOLDER_COUNT] = snapshot[HOLDER_COUNT] + 1
+      snapshot[LISTED_COUNT] = snapshot[HOLDER_COUNT]
+    end
+  end
+end
+return snapshot
