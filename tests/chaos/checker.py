@@ -43,6 +43,7 @@ class CheckResult:
     Attributes:
         failed_checks: The names of the checks that found the violations.
         long_holds: Holds that outlasted `QUIET_TTLS` of their TTLs while there was no fault.
+        evictions: How often a server evicted a holder's lock, by the holder's mode.
         data_loss_overlaps: Holders whose lock went to another client during their lease, after a
             fault that permits this.
         former_holder_overlaps: Holders whose lock went to another client after their lease, while
@@ -56,6 +57,7 @@ class CheckResult:
     holds: int
     long_holds: int
     lost_leases: int
+    evictions: Counter[str]
     data_loss_overlaps: int
     former_holder_overlaps: int
     longest_stop_s: float
@@ -84,6 +86,7 @@ def check_history(history: RunHistory) -> CheckResult:
         holds=len(holds),
         long_holds=sum(_is_long_and_quiet(hold, history) for hold in holds),
         lost_leases=sum(hold.was_lost for hold in holds),
+        evictions=Counter(hold.style.mode for _, hold in history.find_evicted_holds()),
         data_loss_overlaps=len(during_lease),
         former_holder_overlaps=len(after_lease - during_lease),
         longest_stop_s=max((measure_stop_s(hold, history) for hold in holds), default=0.0),

@@ -14,6 +14,7 @@ from typing import ClassVar, TypeVar
 
 from aiodlock.testing import LockServer
 from tests.chaos.config import HOST, ClientConfig
+from tests.chaos.history import Eviction
 from tests.chaos.journal import LAG_THRESHOLD_S, now_ns, to_ns
 from tests.chaos.workload import ALL_LOCKS
 from tests.support.internals import _clock
@@ -36,6 +37,7 @@ class Deployment(AsyncExitStack, ABC):
         request_timeout_s: The clients' `request_timeout`.
         restart_delay_s: How long a killed server must stay down.
         is_resp: Whether the proxies parse the traffic, which faults on single requests need.
+        evicts: Whether a run counts only if the servers evicted held locks of every kind.
     """
 
     locks: ClassVar[tuple[str, ...]] = ALL_LOCKS
@@ -44,6 +46,7 @@ class Deployment(AsyncExitStack, ABC):
     request_timeout_s: ClassVar[float] = 0.6
     restart_delay_s: ClassVar[float] = 0.0
     is_resp: ClassVar[bool] = False
+    evicts: ClassVar[bool] = False
 
     servers: list[LockServer]
     proxies: dict[LockServer, ChaosProxy]
@@ -114,6 +117,11 @@ class Deployment(AsyncExitStack, ABC):
             task.cancel()
             await asyncio.wait((task,))
         assert task.cancelled(), task.exception()
+
+    @asynccontextmanager
+    async def keep_evicting(self, record: Callable[[Eviction], None]) -> AsyncIterator[None]:
+        """If the deployment evicts, make it do so throughout the block, and record each lock."""
+        yield
 
     async def get_leader(self) -> LockServer:
         """Return the server that orders the writes."""

@@ -81,13 +81,14 @@ class FaultType:
     Attributes:
         needs: What the fault must affect for a run to count. "loss" means that a holder must lose
             its lease, and "grant" that locks must be granted during most of its injections.
+            "eviction" means that a held lock must be evicted during it or the next grace period.
         can_delay_extensions: Whether the fault explains a lease that expired.
     """
 
     name: str
     inject: Callable[[ChaosEnvironment[Any]], Awaitable[FaultScope]]
     permits: Permits = "nothing"
-    needs: Literal["client", "holder", "loss", "grant"] = "holder"
+    needs: Literal["client", "holder", "loss", "grant", "eviction"] = "holder"
     can_delay_extensions: bool = True
 
 

@@ -72,6 +72,15 @@ class InjectedFault:
         )
 
 
+@dataclass(frozen=True)
+class Eviction:
+    """A server evicted the key of a lock at some point between two times."""
+
+    lock: str
+    begin_ns: int
+    end_ns: int
+
+
 @dataclass
 class RunHistory:
     """Everything recorded during a run.
@@ -83,6 +92,7 @@ class RunHistory:
         finish_ns: When the workers were asked to acquire their locks once more and finish.
         wall_offset_ns: The wall clock minus the clock used in the journals.
         injected: The injected faults, in order.
+        evictions: The evictions that went on alongside the faults. They excuse nothing.
         logs: The workers' journals, by the number of the worker.
         runner_log: The lag of the runner, whose event loop also runs the proxies.
         server_log: The periods in which a server kept the runner's probe waiting, as lag.
@@ -96,6 +106,7 @@ class RunHistory:
     finish_ns: int = 0
     wall_offset_ns: int = 0
     injected: list[InjectedFault] = field(default_factory=list)
+    evictions: list[Eviction] = field(default_factory=list)
     logs: list[WorkerLog] = field(default_factory=list)
     runner_log: WorkerLog = field(default_factory=lambda: WorkerLog(-1))
     server_log: WorkerLog = field(default_factory=lambda: WorkerLog(-1))
@@ -121,6 +132,16 @@ class RunHistory:
 
     def get_ttl_s(self, hold: HoldInterval) -> float:
         return self.ttls_s[hold.worker % len(self.ttls_s)]
+
+    def find_evicted_holds(self) -> list[tuple[Eviction, HoldInterval]]:
+        """Return each eviction with each critical section that held its lock throughout."""
+        holds = {lock: self.get_holds(lock) for lock in self.locks}
+        return [
+            (eviction, hold)
+            for eviction in self.evictions
+            for hold in holds[eviction.lock]
+            if hold.enter_ns < eviction.begin_ns and eviction.end_ns < hold.leave_ns
+        ]
 
     def get_holds(self, lock: str) -> list[HoldInterval]:
         return [hold for hold in self.holds if hold.style.lock == lock]

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from tests.chaos.backends import etcd, postgres, redis, sentinel, zookeeper
+from tests.chaos.backends import etcd, eviction, postgres, redis, sentinel, zookeeper
 
 PLANS = {
     plan.name: plan
-    for backend in (redis, sentinel, postgres, etcd, zookeeper)
+    for backend in (redis, sentinel, eviction, postgres, etcd, zookeeper)
     for plan in backend.PLANS
 }

@@ -31,6 +31,9 @@ def format_report(result: PlanResult) -> str:
         f"  longest gap {check.longest_gap_s:.2f} s, slowest stop {check.longest_stop_s:.2f} s",
         "  " + ", ".join(f"{label} {n}" for label, n in sorted(check.outcomes.items())),
     ]
+    if check.evictions:
+        evictions = ", ".join(f"{mode} {n}" for mode, n in sorted(check.evictions.items()))
+        lines.append(f"  evicted while held: {evictions}")
     headers = ("injected", "hit holder", "hit waiter", "leases lost")
     lines.append(f"  {'fault':28}" + "".join(f" {header:>11}" for header in headers))
     for stats in result.fault_stats:

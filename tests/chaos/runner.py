@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from aiodlock.testing import lock_server
-from tests.chaos.checker import CheckResult, check_causes, check_history
+from tests.chaos.checker import CheckResult, check_causes, check_history, check_revocations
 from tests.chaos.config import WorkerConfig
 from tests.chaos.deployment import Deployment, poll_problem
 from tests.chaos.faults import ChaosEnvironment, FaultType, inject_fault
@@ -19,9 +19,9 @@ from tests.chaos.history import RunHistory
 from tests.chaos.journal import WorkerLog, now_ns, record_lag, to_ns
 from tests.chaos.plans import PLANS
 from tests.chaos.worker_pool import WorkerPool
-from tests.chaos.workload import QUIET_TTLS, select_tasks
+from tests.chaos.workload import QUIET_TTLS, STYLES, select_tasks
 from tests.mutation.mutant import SourceMutation
-from tests.support.internals import NS_PER_S
+from tests.support.internals import NS_PER_S, _gate
 
 FAULT_GAP_RANGE_S = (0.1, 0.5)
 RECOVERY_PROBABILITY = 0.75
@@ -89,17 +89,24 @@ class PlanResult:
     @property
     def missed_goals(self) -> list[str]:
         request, check = self.request, self.check
+        deployment = PLANS[request.plan].deployment
+        modes = sorted({STYLES[task].mode for task in select_tasks(deployment.locks)})
         goals = {
             **{
                 f"{stats.name} has its required effect": stats.is_exercised
                 for stats in self.fault_stats
+            },
+            **{
+                f"an eviction of a held lock in {mode} mode": check.evictions[mode] > 0
+                for mode in modes
+                if deployment.evicts
             },
             f"{request.faults} faults": self.faults >= request.faults,
             f"{request.holds} holds": check.holds >= request.holds,
             f"{request.lost_leases} lost leases": check.lost_leases >= request.lost_leases,
             # A bug that loses every lease makes such a hold impossible.
             f"a hold of {QUIET_TTLS} TTLs without a fault": check.long_holds
-            or check_causes.__name__ in check.failed_checks,
+            or check.failed_checks & {check_causes.__name__, check_revocations.__name__},
             str(request.until): request.until(check),
         }
         return [f"goal not reached: {goal}" for goal, is_reached in goals.items() if not is_reached]
@@ -133,7 +140,9 @@ async def run_plan(request: RunRequest, folder: Path) -> PlanResult:
             env = ChaosEnvironment(deployment, pool, random.Random(request.seed))
             run = _Run(request, env, version, folder)
             run.history.runner_log, run.history.server_log = runner_log, server_log
-            await run.inject_faults()
+            # The evictions end first, because they would also remove what is left behind.
+            async with deployment.keep_evicting(run.history.evictions.append):
+                await run.inject_faults()
             await run.finish()
             return await run.evaluate()
 
@@ -244,6 +253,7 @@ class _Run:
 def count_effects(fault_types: list[FaultType], history: RunHistory) -> list[FaultStats]:
     holds, waits = history.holds, history.waits
     lost = [hold for hold in holds if hold.was_lost]
+    evictions = {eviction for eviction, _ in history.find_evicted_holds()}
     stats = []
     for fault_type in fault_types:
         name = fault_type.name
@@ -256,6 +266,13 @@ def count_effects(fault_types: list[FaultType], history: RunHistory) -> list[Fau
             # A short outage can pass without a grant by chance, if every lock is held throughout.
             grant_count = sum(any(map(fault.allowed, holds)) for fault in faults)
             effects["grant"] = grant_count > len(faults) / 2
+        elif fault_type.needs == "eviction":
+            grace_ns = to_ns(_gate.GRACE_PERIOD_S)
+            effects["eviction"] = sum(
+                fault.intersects(eviction.begin_ns - grace_ns, eviction.begin_ns)
+                for fault in faults
+                for eviction in evictions
+            )
         is_exercised = effects[fault_type.needs] > 0
         stats.append(FaultStats(name, len(faults), hit_holder, hit_waiter, losses, is_exercised))
     return stats

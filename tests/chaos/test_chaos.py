@@ -46,6 +46,11 @@ SHORT_RUNS = {
         shorten("redlock", "kill a minority", "freeze a majority", "cut off from a majority"),
         RunRequest("sentinel", SEED, ("kill the leader", "fail over", "fail over, unreplicated")),
         RunRequest(
+            "evicting",
+            SEED,
+            ("only evict", "kill the leader", "fail over", "fail over, unreplicated"),
+        ),
+        RunRequest(
             "volatile",
             SEED,
             ("kill all servers", "FLUSHALL", "delete keys", "evict keys"),

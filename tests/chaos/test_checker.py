@@ -505,7 +505,7 @@ def test_only_deployments_that_lose_locks_permit_overlaps() -> None:
         for plan in PLANS.values()
         if any(fault_type.permits != "nothing" for fault_type in plan.fault_types)
     }
-    assert permissive == {"volatile", "cluster", "sentinel"}
+    assert permissive == {"volatile", "cluster", "sentinel", "evicting"}
 
 
 def test_table_has_a_dash_where_no_fault_permits_an_overlap() -> None:

@@ -54,6 +54,7 @@ class RedisDeployment(Deployment):
 
     # Parts of the names of the keys that grace periods leave behind.
     expected_keys: ClassVar[tuple[str, ...]] = ("{grace}:fence", ":revoked:", ":restored:")
+    server_args: ClassVar[tuple[str, ...]] = ()
 
     @property
     def recovery_s(self) -> float:
@@ -89,7 +90,6 @@ class RedisDeployment(Deployment):
 
 class SingleServer(RedisDeployment):
     is_resp = True
-    server_args: ClassVar[tuple[str, ...]] = ()
 
     @property
     def server(self) -> LockServer:
@@ -128,7 +128,8 @@ class Cluster(RedisDeployment):
 
     async def start_servers(self) -> ClientConfig:
         # By default, a replica that has been disconnected for ten node timeouts is not promoted.
-        cluster = start_cluster("--cluster-replica-validity-factor", "0", replicas=True)
+        options = ("--cluster-replica-validity-factor", "0", *self.server_args)
+        cluster = start_cluster(*options, replicas=True)
         self.cluster = await self.enter_async_context(cluster)
         self.servers = self.cluster.nodes
         await self._set_node_timeout(NEVER_DOWN_S)
@@ -174,7 +175,9 @@ class Redlock(RedisDeployment):
         return self.expiry_s + 2.0
 
     async def start_servers(self) -> ClientConfig:
-        self.servers = [await self.enter_async_context(lock_server()) for _ in range(5)]
+        self.servers = [
+            await self.enter_async_context(lock_server(*self.server_args)) for _ in range(5)
+        ]
         return ClientConfig("redlock", [node.port for node in self.servers])
 
 

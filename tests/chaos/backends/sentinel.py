@@ -51,7 +51,8 @@ class Sentinels(RedisDeployment):
         return self.group.sentinels
 
     async def start_servers(self) -> ClientConfig:
-        self.group = await self.enter_async_context(start_sentinels(down_after_s=NEVER_DOWN_S))
+        group = start_sentinels(down_after_s=NEVER_DOWN_S, server_args=self.server_args)
+        self.group = await self.enter_async_context(group)
         self.servers = [*self.group.servers, *self.voters]
         for sentinel in self.voters:
             await self._configure(sentinel)
@@ -176,8 +177,10 @@ def _list_faults(after_data_loss: Permits, when_unannounced: Permits) -> tuple[F
     )
 
 
+DEFAULT_FAULTS = _list_faults("late holders", "overlaps")
+
 PLANS = (
-    ChaosPlan("sentinel", "Sentinel", Sentinels, _list_faults("late holders", "overlaps")),
+    ChaosPlan("sentinel", "Sentinel", Sentinels, DEFAULT_FAULTS),
     ChaosPlan(
         "grace",
         "Sentinel with `failover_grace`",
