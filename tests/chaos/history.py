@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import bisect
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Literal
 
 from tests.chaos.journal import HoldInterval, WaitInterval, WorkerLog
@@ -135,13 +137,15 @@ class RunHistory:
 
     def find_evicted_holds(self) -> list[tuple[Eviction, HoldInterval]]:
         """Return each eviction with each critical section that held its lock throughout."""
-        holds = {lock: self.get_holds(lock) for lock in self.locks}
-        return [
-            (eviction, hold)
-            for eviction in self.evictions
-            for hold in holds[eviction.lock]
-            if hold.enter_ns < eviction.begin_ns and eviction.end_ns < hold.leave_ns
-        ]
+        get_begin_ns = attrgetter("begin_ns")
+        evictions = sorted(self.evictions, key=get_begin_ns)
+        pairs = []
+        for hold in self.holds:
+            first, last = (bisect.bisect(evictions, ns, key=get_begin_ns) for ns in hold.span_ns)
+            for eviction in evictions[first:last]:
+                if eviction.lock == hold.style.lock and eviction.end_ns < hold.leave_ns:
+                    pairs.append((eviction, hold))
+        return pairs
 
     def get_holds(self, lock: str) -> list[HoldInterval]:
         return [hold for hold in self.holds if hold.style.lock == lock]

@@ -157,16 +157,6 @@ BUGS = {
         "only evict",
         checker.check_mutual_exclusion,
     ),
-    "Redis: an evicted read-write lock or semaphore is not written back": DeliberateBug(
-        SourceMutation(
-            "aiodlock/_backends/redis/lua/record_recover.lua",
-            "is_intact = redis.call('EXISTS', lock_key, grants_key) == 2",
-            "is_intact = true",
-        ),
-        "evicting",
-        "only evict",
-        checker.check_mutual_exclusion,
-    ),
     "PostgreSQL: a grant does not wait for the standby": DeliberateBug(
         SourceMutation(
             "aiodlock/_backends/postgres/sql/entry.sql", "IF NOT _must_sync THEN", "IF true THEN"

@@ -15,7 +15,16 @@ import pytest
 from tests.chaos.backends.redis import SingleServer
 from tests.chaos.checker import check_history
 from tests.chaos.faults import CLIENT_FAULTS
-from tests.chaos.history import ALL, NOBODY, PROXIED, FaultScope, InjectedFault, Permits, RunHistory
+from tests.chaos.history import (
+    ALL,
+    NOBODY,
+    PROXIED,
+    Eviction,
+    FaultScope,
+    InjectedFault,
+    Permits,
+    RunHistory,
+)
 from tests.chaos.journal import (
     LAG_TICK_S,
     HoldInterval,
@@ -497,6 +506,37 @@ def test_locks_must_be_granted_during_most_outages_of_a_minority(
     holds = [make_hold(0, start + 1.5, start + 1.6) for start in starts[:grant_count]]
     [stats] = count_effects([fault_type], make_run(*holds, faults=faults))
     assert stats.is_exercised is is_exercised
+
+
+@pytest.mark.parametrize(
+    ("lock", "begin", "end", "is_exercised"),
+    [
+        pytest.param("plain", 2.1, 2.2, True, id="during the fault"),
+        pytest.param("plain", 4.9, 5.0, True, id="during the grace period"),
+        pytest.param("plain", 1.8, 1.9, False, id="before the fault"),
+        pytest.param("plain", 5.1, 5.2, False, id="after the grace period"),
+        pytest.param("plain", 4.9, 6.1, False, id="perhaps after the hold"),
+        pytest.param("leader", 2.1, 2.2, False, id="not held"),
+    ],
+)
+def test_held_lock_must_be_evicted_around_a_failover(
+    lock: str, begin: float, end: float, is_exercised: bool
+) -> None:
+    [fault_type] = RunRequest("evicting", 0, ("fail over",)).fault_types
+    fault = InjectedFault(fault_type.name, fault_type.permits, to_ns(2.0), to_ns(3.0))
+    run = make_run(make_hold(0, 1.0, 6.0), faults=[fault])
+    run.evictions = [Eviction(lock, to_ns(begin), to_ns(end))]
+    [stats] = count_effects([fault_type], run)
+    assert stats.is_exercised is is_exercised
+
+
+def test_held_lock_must_be_evicted_in_every_mode() -> None:
+    run = make_run(*(make_hold(0, 1.0, 2.0, task) for task in (PLAIN, READ, PERMIT)))
+    run.evictions = [Eviction(lock, to_ns(1.4), to_ns(1.5)) for lock in ALL_LOCKS]
+    result = PlanResult(RunRequest("evicting", 0), "", 0, [], check_history(run))
+    assert [goal for goal in result.missed_goals if "eviction" in goal] == [
+        "goal not reached: an eviction of a held lock in write mode"
+    ]
 
 
 def test_only_deployments_that_lose_locks_permit_overlaps() -> None:
