@@ -142,9 +142,11 @@ class RunHistory:
         pairs = []
         for hold in self.holds:
             first, last = (bisect.bisect(evictions, ns, key=get_begin_ns) for ns in hold.span_ns)
-            for eviction in evictions[first:last]:
-                if eviction.lock == hold.style.lock and eviction.end_ns < hold.leave_ns:
-                    pairs.append((eviction, hold))
+            pairs += [
+                (eviction, hold)
+                for eviction in evictions[first:last]
+                if eviction.lock == hold.style.lock and eviction.end_ns < hold.leave_ns
+            ]
         return pairs
 
     def get_holds(self, lock: str) -> list[HoldInterval]:
