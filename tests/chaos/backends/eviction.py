@@ -18,12 +18,14 @@ from tests.chaos.backends.redis import RedisDeployment
 from tests.chaos.deployment import PROBE_TIMEOUT_S
 from tests.chaos.faults import ChaosEnvironment, ChaosPlan, FaultType
 from tests.chaos.history import ALL, Eviction, FaultScope
-from tests.chaos.journal import now_ns
+from tests.chaos.journal import now_ns, to_ns
 from tests.support.internals import NO_DRIVER_INFO_OPTIONS, _keys
 
 MAX_MEMORY = 20 * 2**20
 """In bytes. This has room for the replication backlog, so the server never rejects a write."""
 EVICTION_GAP_RANGE_S = (0.02, 0.3)
+PROLONGED_HOLDS = 10
+PROLONGED_HOLD_S = 0.4
 DATA_LOSS_FAULT_NAMES = ("kill the leader", "fail over", "fail over, unreplicated")
 
 
@@ -98,8 +100,10 @@ async def _overfill(redis: Redis, locks: tuple[str, ...]) -> list[Eviction]:
 
 
 async def only_evict(env: ChaosEnvironment[EvictingServers]) -> FaultScope:
-    """Add nothing to the evictions, which go on throughout the run."""
-    await asyncio.sleep(env.choose_any_s())
+    """Add no fault to the evictions, but prolong the holds, so that every mode meets some."""
+    for _ in range(PROLONGED_HOLDS):
+        env.pool.broadcast(f"hold {now_ns() + to_ns(PROLONGED_HOLD_S)}")
+        await asyncio.sleep(PROLONGED_HOLD_S)
     return ALL
 
 
