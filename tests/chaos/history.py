@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import bisect
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Literal
 
 from tests.chaos.journal import HoldInterval, WaitInterval, WorkerLog
@@ -72,6 +74,15 @@ class InjectedFault:
         )
 
 
+@dataclass(frozen=True)
+class Eviction:
+    """A server evicted the key of a lock at some point between two times."""
+
+    lock: str
+    begin_ns: int
+    end_ns: int
+
+
 @dataclass
 class RunHistory:
     """Everything recorded during a run.
@@ -83,6 +94,7 @@ class RunHistory:
         finish_ns: When the workers were asked to acquire their locks once more and finish.
         wall_offset_ns: The wall clock minus the clock used in the journals.
         injected: The injected faults, in order.
+        evictions: The evictions that went on alongside the faults. They excuse nothing.
         logs: The workers' journals, by the number of the worker.
         runner_log: The lag of the runner, whose event loop also runs the proxies.
         server_log: The periods in which a server kept the runner's probe waiting, as lag.
@@ -96,6 +108,7 @@ class RunHistory:
     finish_ns: int = 0
     wall_offset_ns: int = 0
     injected: list[InjectedFault] = field(default_factory=list)
+    evictions: list[Eviction] = field(default_factory=list)
     logs: list[WorkerLog] = field(default_factory=list)
     runner_log: WorkerLog = field(default_factory=lambda: WorkerLog(-1))
     server_log: WorkerLog = field(default_factory=lambda: WorkerLog(-1))
@@ -121,6 +134,20 @@ class RunHistory:
 
     def get_ttl_s(self, hold: HoldInterval) -> float:
         return self.ttls_s[hold.worker % len(self.ttls_s)]
+
+    def find_evicted_holds(self) -> list[tuple[Eviction, HoldInterval]]:
+        """Return each eviction with each critical section that held its lock throughout."""
+        get_begin_ns = attrgetter("begin_ns")
+        evictions = sorted(self.evictions, key=get_begin_ns)
+        pairs = []
+        for hold in self.holds:
+            first, last = (bisect.bisect(evictions, ns, key=get_begin_ns) for ns in hold.span_ns)
+            pairs += [
+                (eviction, hold)
+                for eviction in evictions[first:last]
+                if eviction.lock == hold.style.lock and eviction.end_ns < hold.leave_ns
+            ]
+        return pairs
 
     def get_holds(self, lock: str) -> list[HoldInterval]:
         return [hold for hold in self.holds if hold.style.lock == lock]

@@ -151,6 +151,12 @@ BUGS = {
         "kill the leader",
         checker.check_mutual_exclusion,
     ),
+    "Redis: a client keeps no record of leases on a server that evicts": DeliberateBug(
+        SourceMutation("aiodlock/_backends/redis/eviction.py", "self.uses_record = True", "pass"),
+        "evicting",
+        "only evict",
+        checker.check_mutual_exclusion,
+    ),
     "PostgreSQL: a grant does not wait for the standby": DeliberateBug(
         SourceMutation(
             "aiodlock/_backends/postgres/sql/entry.sql", "IF NOT _must_sync THEN", "IF true THEN"
