@@ -7,7 +7,7 @@ import random
 import re
 import time
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 from redis import Redis as BlockingRedis
@@ -21,6 +21,7 @@ from tests.support.proxy import ChaosProxy
 from tests.support.redis.keys import counter_key, find_name_in_same_slot, get_ttls
 from tests.support.servers.redis import (
     MINIMAL_PERMISSIONS,
+    LocalCluster,
     admin_client,
     create_acl_user,
     execute_command,
@@ -88,6 +89,18 @@ def evict(server: LockServer) -> None:
         redis.config_set("maxmemory", 1)
         block_until(lambda: not any(db["expires"] for db in redis.info("keyspace").values()))
         redis.config_set("maxmemory", "100mb")
+
+
+@asynccontextmanager
+async def move_slot(cluster: LocalCluster) -> AsyncIterator[LockServer]:
+    """Run the block while the slot of lock "a" moves. Yield the node that receives it."""
+    slot = lock_slot("a")
+    source = await cluster.get_primary(slot)
+    target = next(node for node in cluster.nodes if node is not source)
+    await cluster.begin_move(slot, source, target)
+    yield target
+    await cluster.move_keys(slot, source, target)
+    await cluster.end_move(slot, source, target)
 
 
 async def list_keys_without_ttl(server: LockServer) -> list[str]:
@@ -451,15 +464,25 @@ async def test_redlock_keeps_a_lease_that_every_node_evicted() -> None:
 async def test_lease_that_ends_while_its_slot_moves_does_not_return(kind: str) -> None:
     async with start_cluster(*CACHE_OPTIONS) as cluster, connect(cluster.url) as locks:
         lease = await make_lock(locks, kind).acquire()
-        slot = lock_slot("a")
-        source = await cluster.get_primary(slot)
-        target = next(node for node in cluster.nodes if node is not source)
-        await cluster.begin_move(slot, source, target)
-        await lease.extend()
-        assert await lease.release()
-        await cluster.move_keys(slot, source, target)
-        await cluster.end_move(slot, source, target)
+        async with move_slot(cluster):
+            await lease.extend()
+            assert await lease.release()
         assert await can_enter(locks, kind)
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("kind", ["lock", "write"])
+async def test_extension_while_a_slot_moves_is_recorded(kind: str) -> None:
+    async with (
+        start_cluster(*CACHE_OPTIONS) as cluster,
+        connect(cluster.url) as locks,
+        make_lock(locks, kind) as lease,
+    ):
+        async with move_slot(cluster) as target:
+            await lease.extend(6000)
+        evict(target)
+        await locks.lock("a").inspect()
+        assert await execute_command(target, "PTTL", KEYS.lock) > 600_000
 
 
 @pytest.mark.deep
@@ -471,13 +494,8 @@ async def test_release_while_a_slot_moves_leaves_the_other_holders_protected() -
         first.read_lock("a"),
     ):
         lease = await second.read_lock("a").acquire()
-        slot = lock_slot("a")
-        source = await cluster.get_primary(slot)
-        target = next(node for node in cluster.nodes if node is not source)
-        await cluster.begin_move(slot, source, target)
-        assert await lease.release()
-        await cluster.move_keys(slot, source, target)
-        await cluster.end_move(slot, source, target)
+        async with move_slot(cluster) as target:
+            assert await lease.release()
         evict(target)
         assert not await can_enter(second, "read")
 

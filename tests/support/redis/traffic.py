@@ -21,7 +21,8 @@ INDEFINITE_DELAY_S = 60.0
 
 def original_script_sha(script: str) -> bytes:
     """Return the SHA-1 digest of the unmutated script, as sent in `EVALSHA`."""
-    return compute_sha1(LuaScript(script).source).encode()
+    prelude = "record_check" if script == "inspect" else ""
+    return compute_sha1(LuaScript(script, prelude=prelude).source).encode()
 
 
 def stall_replies(proxy: ChaosProxy, script: str = "", n: int = 1) -> FaultRule:

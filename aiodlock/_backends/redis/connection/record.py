@@ -16,7 +16,7 @@ from .sweeper import Sweeper
 RECORD_REQUIRED: Final = [-1]
 """The reply of `record_check.lua` to a client that must repeat its call with the record."""
 
-_FORGET: Final = LuaScript("record_forget")
+_AMEND: Final = LuaScript("record_amend")
 # The wrapper for each script that reads or writes a lease, by name. The two discard scripts have
 # none, because they must use only one key.
 _WRAPPERS: Final = {
@@ -84,11 +84,10 @@ class LeaseRecord:
             replacement = call
         if replacement is None:
             return None
-        if call.script.name not in _EXTEND_SCRIPTS:  # A lease that ends must leave the record.
-            keys = self._get_keys(call.name)
-            await execute(
-                SimpleScriptCall(_FORGET, call.name, [keys.record], keys.lock, call.get_owner())
-            )
+        keys = self._get_keys(call.name)
+        ttl_ms = call.ttl_ms if call.script.name in _EXTEND_SCRIPTS else 0
+        arguments = keys.lock, call.get_owner(), str(ttl_ms)
+        await execute(SimpleScriptCall(_AMEND, call.name, [keys.record], *arguments))
         call.skips_record = True
         return replacement
 

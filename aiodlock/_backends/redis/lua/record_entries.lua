@@ -16,6 +16,12 @@ local function find_entries(prefix, limit_str)
   return redis.call('ZRANGE', record_key, min, max, 'BYLEX', 'LIMIT', '0', limit_str)
 end
 
+-- Return the lease's value, its type and its expiry time.
+local function split_entry(entry)
+  local lease_value = string.sub(entry, #lock_prefix + 1, -18)
+  return lease_value, string.sub(entry, -17, -17), tonumber(string.sub(entry, -16))
+end
+
 local function is_entry_of(entry, owner)
   return string.sub(entry, #lock_prefix + 1, #lock_prefix + #owner + 1) == owner .. '/'
 end

@@ -8,8 +8,8 @@
 -- include extend_ttl
 
 local function parse_entry(entry)
-  local owner, fencing_str, lease_type, expiry_str =
-    string.match(entry, '^([^/]+)/(%d+)(%a)0*(%d+)$', #lock_prefix + 1)
+  local lease_value, lease_type, expires_at_ms = split_entry(entry)
+  local owner, fencing_str = string.match(lease_value, '^(.*)/(%d+)$')
   local is_reader = lease_type == 'd' or (lease_type == 's' and string.sub(owner, -1) == 'r')
   return {
     entry = entry,
@@ -17,7 +17,7 @@ local function parse_entry(entry)
     fencing_str = fencing_str,
     fencing_token = tonumber(fencing_str),
     type = lease_type,
-    expiry_str = expiry_str,
+    expires_at_ms = expires_at_ms,
     max_holders = is_reader and math.huge or tonumber(string.match(owner, ':%d+s(%d+)$') or 1),
   }
 end
@@ -28,7 +28,7 @@ local function write_lease(lease, ttl_ms)
     redis.call('SET', lock_key, lease.owner .. '/' .. lease.fencing_str, 'PX', ttl_str)
     return
   end
-  redis.call('ZADD', lock_key, 'NX', lease.expiry_str, lease.owner)
+  redis.call('ZADD', lock_key, 'NX', string.format('%.0f', lease.expires_at_ms), lease.owner)
   redis.call('ZADD', grants_key, lease.fencing_str, lease.owner)
   if lease.type == 'd' then
     redis.call('ZADD', grants_key, 0, '+' .. lease.owner)
@@ -54,7 +54,7 @@ local holder_count = 0
 -- command.
 redis.call('ZREM', record_key, '')
 for _, lease in ipairs(leases) do
-  local ttl_ms = lease.expiry_str - now_ms
+  local ttl_ms = lease.expires_at_ms - now_ms
   local is_held = ttl_ms > 0
   if is_held and has_holders then
     is_held = tonumber(redis.pcall('ZSCORE', lock_key, lease.owner))

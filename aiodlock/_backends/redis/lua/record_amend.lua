@@ -1,0 +1,29 @@
+-- Extend or remove a lease in its slot's record (see record.lua), without touching any other key.
+--
+-- While Redis Cluster moves a hash slot, the server can reject scripts that use several keys. A
+-- client then runs this script, and extends or ends its lease without the record.
+--
+-- KEYS:
+--   record_key  zset
+-- ARGV:
+--   lock_key    only the key's name is used
+--   owner       the lease's owner token, or its whole value
+--   ttl_str     the TTL of the extension in ms, or 0 to remove the lease
+--
+-- Returns {1}.
+
+local record_key = KEYS[1]
+local lock_key, owner, ttl_str = ARGV[1], ARGV[2], ARGV[3]
+
+-- include clock
+-- include record_entries
+
+local _, now_ms = read_clock()
+for _, entry in ipairs(find_entries(lock_prefix .. owner, '-1')) do
+  local lease_value, lease_type, expires_at_ms = split_entry(entry)
+  remove_entry(entry)
+  if ttl_str ~= '0' and expires_at_ms > now_ms then
+    add_entry(lease_value, lease_type, math.max(expires_at_ms, now_ms + ttl_str))
+  end
+end
+return {1}
