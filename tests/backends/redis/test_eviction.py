@@ -20,6 +20,7 @@ from tests.support.polling import block_until, wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.keys import counter_key, find_name_in_same_slot, get_ttls
 from tests.support.servers.redis import (
+    HOST,
     MINIMAL_PERMISSIONS,
     LocalCluster,
     admin_client,
@@ -472,16 +473,20 @@ async def test_lease_that_ends_while_its_slot_moves_does_not_return(kind: str) -
 
 @pytest.mark.deep
 @pytest.mark.parametrize("kind", ["lock", "write"])
-async def test_extension_while_a_slot_moves_is_recorded(kind: str) -> None:
+@pytest.mark.parametrize("is_split", [False, True])
+async def test_extension_while_a_slot_moves_is_recorded(kind: str, is_split: bool) -> None:
     async with (
         start_cluster(*CACHE_OPTIONS) as cluster,
         connect(cluster.url) as locks,
         make_lock(locks, kind) as lease,
     ):
         async with move_slot(cluster) as target:
+            if is_split:
+                source = await cluster.get_primary(lock_slot("a"))
+                await execute_command(source, "MIGRATE", HOST, target.port, KEYS.record, 0, 5000)
             await lease.extend(6000)
         evict(target)
-        await locks.lock("a").inspect()
+        await make_lock(locks, kind).inspect()
         assert await execute_command(target, "PTTL", KEYS.lock) > 600_000
 
 

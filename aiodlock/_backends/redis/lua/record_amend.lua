@@ -21,9 +21,12 @@ local lock_key, owner, ttl_str = ARGV[1], ARGV[2], ARGV[3]
 local _, now_ms = read_clock()
 for _, entry in ipairs(find_entries(lock_prefix .. owner, '-1')) do
   local lease_value, lease_type, expires_at_ms = split_entry(entry)
-  remove_entry(entry)
-  if ttl_str ~= '0' and expires_at_ms > now_ms then
-    add_entry(lease_value, lease_type, math.max(expires_at_ms, now_ms + ttl_str))
+  if ttl_str == '0' then
+    remove_entry(entry)
+  elseif now_ms < expires_at_ms and expires_at_ms < now_ms + ttl_str then
+    redis.call('ZREM', record_key, '')  -- A full server accepts ZADD only after another write.
+    add_entry(lease_value, lease_type, now_ms + ttl_str)
+    remove_entry(entry)
   end
 end
 return {1}

@@ -30,8 +30,11 @@ local function remove_entry(entry)
   redis.call('ZREM', record_key, entry, '!' .. string.sub(entry, -16) .. entry)
 end
 
+-- Return the new entry. Add it before removing the one that it replaces, because a script cannot use
+-- a key that it has deleted while the key's slot is moving.
 local function add_entry(lease_value, lease_type, expires_at_ms)
   local expiry_str = string.format('%016.0f', expires_at_ms)
   local entry = lock_prefix .. lease_value .. lease_type .. expiry_str
   redis.call('ZADD', record_key, '0', entry, '0', '!' .. expiry_str .. entry)
+  return entry
 end

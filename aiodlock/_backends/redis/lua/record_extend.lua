@@ -21,8 +21,9 @@ for n = 1, lock_count do
 
   updates[n] = function(is_extended, remaining_ms, now_ms)
     if is_extended and is_exclusive then
-      remove_entry(first_entry)
-      add_entry(lease_value, 'e', now_ms + remaining_ms)
+      if add_entry(lease_value, 'e', now_ms + remaining_ms) ~= first_entry then
+        remove_entry(first_entry)
+      end
       return
     end
     -- include record_update
@@ -34,6 +35,11 @@ local reply = main({(table.unpack or unpack)(keys, 2 * lock_count + 2)})
 -- include clock
 
 local _, now_ms = read_clock()
+if updates[1] then
+  -- A full server accepts ZADD only after another write.
+  local record_key = KEYS[3]
+  redis.call('ZREM', record_key, '')
+end
 for n, update in ipairs(updates) do
   update(reply[2 * n - 1] == 1, reply[2 * n], now_ms)
 end

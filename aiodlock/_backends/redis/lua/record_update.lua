@@ -42,21 +42,22 @@ elseif value then
   end
 end
 
+local new_entry
+if lease_value then
+  -- A server that is out of memory rejects ZADD, unless the script has already run a write command.
+  redis.call('ZREM', record_key, '')
+  new_entry = add_entry(lease_value, lease_type, expires_at_ms)
+  -- include record_purge
+  purge_record(now_ms, '100')
+end
+
 -- Checking every holder of a large semaphore would block the server, so check only the caller.
 local prefix = has_several_holders and lock_prefix .. caller .. '/' or lock_prefix
 for _, entry in ipairs(first_entry and find_entries(prefix, '-1') or {}) do
   local is_unchanged = holder and not lease_value and is_entry_of(entry, holder)
-  if not is_unchanged then
+  if entry ~= new_entry and not is_unchanged then
     remove_entry(entry)
   end
-end
-
-if lease_value then
-  -- A server that is out of memory rejects ZADD, unless the script has already run a write command.
-  redis.call('ZREM', record_key, '')
-  -- include record_purge
-  purge_record(now_ms, '100')
-  add_entry(lease_value, lease_type, expires_at_ms)
 end
 
 if has_record or lease_value then
