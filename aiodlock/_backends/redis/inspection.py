@@ -296,11 +296,19 @@ class _NameScan:
         # No other request visits every slot, so also remove what exited clients have left.
         with suppress(ResponseError):  # The user may only read, or the slot is moving.
             await self._execute(connection, "EVAL", SWEEP.source, "2", record_key, counter_key)
-        command = ("ZRANGE", record_key, "[0", "+", "BYLEX", "LIMIT", "0", str(self.limit + 1))
-        entries = []
+        lock_keys: list[str] = []
+        start = "[0"
+        # Read one entry per lock, because a lock can have any number of holders.
         with suppress(ResponseError):
-            entries = await self._execute(connection, *command)
-        return [decode_text(parse_recorded_key(entry)) for entry in entries]
+            while len(lock_keys) <= self.limit:
+                command = ("ZRANGE", record_key, start, "+", "BYLEX", "LIMIT", "0", "1")
+                entries = await self._execute(connection, *command)
+                if not entries:
+                    break
+                lock_key = parse_recorded_key(entries[0])
+                lock_keys.append(decode_text(lock_key))
+                start = f"({len(lock_key)}:{lock_keys[-1]}~"
+        return lock_keys
 
     async def _check_has_all_keys(self, connection: RedisConnection) -> None:
         """Raise `TransientError` if the server is one of several primaries in a cluster.

@@ -302,6 +302,27 @@ async def test_listing_writes_evicted_locks_back_for_a_change_of_policy(
     assert not await can_enter(rival, name="é{1}")
 
 
+async def test_lock_with_many_holders_does_not_hide_its_neighbor_from_a_listing(
+    cache: LockServer, holder: LockClient
+) -> None:
+    names = ["a", find_name_in_same_slot("a")]
+    leases = [await asyncio.create_task(holder.read_lock(name).acquire()) for name in names * 5]
+    evict(cache)
+    assert (await holder.list_locks(limit=2)).locks.keys() == set(names)
+    assert [await lease.release() for lease in leases] == [True] * 10
+
+
+async def test_renewal_of_a_broken_lease_leaves_a_shared_lock_protected(
+    cache: LockServer, holder: LockClient, rival: LockClient
+) -> None:
+    broken = await holder.lock("a").acquire()
+    await rival.lock("a").break_lock()
+    async with rival.write_lock("a"):
+        evict(cache)
+        assert not await is_extended(broken)
+        assert not await can_enter(holder, "write")
+
+
 async def test_listing_frees_a_server_that_expired_leases_have_filled(
     cache: LockServer, holder: LockClient
 ) -> None:

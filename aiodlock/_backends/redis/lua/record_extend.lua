@@ -26,6 +26,9 @@ for n = 1, lock_count do
       end
       return
     end
+    if first_entry and not is_exclusive and not is_extended then
+      return  -- These are the entries of a shared lock, which this script did not write back.
+    end
     -- include record_update
   end
 end
