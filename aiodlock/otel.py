@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import importlib.metadata
 import os
+import weakref
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
@@ -69,11 +71,13 @@ class _Hold(NamedTuple):
     acquired_at: float
     loop: asyncio.AbstractEventLoop
     pid: int
+    meter_provider: MeterProvider | None  # None stands for the global provider.
 
 
 # The leases that should not be held for long, keyed by acquisition ID. All observers share them,
 # because a meter calls only the first callback that was registered for a gauge.
 _holds: Final[dict[int, _Hold]] = {}
+_known_loops: Final[weakref.WeakSet[asyncio.AbstractEventLoop]] = weakref.WeakSet()
 
 
 class OtelObserver(Observer):
@@ -116,6 +120,9 @@ class OtelObserver(Observer):
         version = importlib.metadata.version("aiodlock")
         self._tracer = trace.get_tracer(_INSTRUMENTATION_SCOPE, version, tracer_provider)
         meter = metrics.get_meter(_INSTRUMENTATION_SCOPE, version, meter_provider)
+        # The global provider may be a placeholder, which later forwards to the real one.
+        is_global = meter_provider is None or meter_provider is metrics.get_meter_provider()
+        self._meter_provider = None if is_global else meter_provider
         self._create_instruments(meter)
         # The spans that have not ended yet, keyed by acquisition ID. There is one for each waiter
         # or holder. If an event loop is abandoned without being closed, its spans stay here.
@@ -151,7 +158,7 @@ class OtelObserver(Observer):
         )
         meter.create_observable_gauge(
             "aiodlock.lock.oldest_hold.age",
-            [_observe_oldest_holds],
+            [functools.partial(_observe_oldest_holds, self._meter_provider)],
             "s",
             "Age of the process's oldest lease, except those that are held long on purpose.",
         )
@@ -177,7 +184,11 @@ class OtelObserver(Observer):
         if not event.is_long_lived:
             attributes = self._build_lock_attributes(event)
             loop = asyncio.get_running_loop()
-            _holds[event.acquisition] = _Hold(attributes, clock.now(), loop, os.getpid())
+            if loop not in _known_loops:  # Without a metrics SDK, nothing else would clean up.
+                _known_loops.add(loop)
+                _drop_abandoned_holds()
+            hold = _Hold(attributes, clock.now(), loop, os.getpid(), self._meter_provider)
+            _holds[event.acquisition] = hold
 
     def not_acquired(self, event: NotAcquiredEvent) -> None:
         wait_span = self._wait_spans.pop(event.acquisition, trace.INVALID_SPAN)
@@ -244,13 +255,20 @@ class OtelObserver(Observer):
         return attributes
 
 
-def _observe_oldest_holds(_: CallbackOptions) -> list[Observation]:
-    """Return the age of the oldest lease for each set of attributes. Runs in any thread."""
-    oldest: dict[tuple[tuple[str, str], ...], _Hold] = {}
-    for acquisition, hold in _holds.copy().items():  # In order of acquisition.
+def _drop_abandoned_holds() -> None:
+    """Forget the leases of closed loops and of a parent process. No event reports their end."""
+    for acquisition, hold in _holds.copy().items():
         if hold.loop.is_closed() or hold.pid != os.getpid():
-            _holds.pop(acquisition, None)  # No event reports the end of such a lease.
-        else:
+            _holds.pop(acquisition, None)
+
+
+def _observe_oldest_holds(provider: MeterProvider | None, _: CallbackOptions) -> list[Observation]:
+    """Return the age of a provider's oldest lease for each set of attributes. Thread-safe."""
+    _drop_abandoned_holds()
+    global_provider = metrics.get_meter_provider()
+    oldest: dict[tuple[tuple[str, str], ...], _Hold] = {}
+    for hold in _holds.copy().values():  # In order of acquisition.
+        if (hold.meter_provider or global_provider) is (provider or global_provider):
             oldest.setdefault(tuple(hold.attributes.items()), hold)
     now = clock.now()
     return [Observation(now - hold.acquired_at, hold.attributes) for hold in oldest.values()]

@@ -1,6 +1,8 @@
 """Exit codes of the `aiodlock` command, and the exception that reports a failed command."""
 
 import enum
+import itertools
+from collections.abc import Sequence
 
 
 class ExitCode(enum.IntEnum):
@@ -33,3 +35,21 @@ class UsageError(CommandError):
 
     def __init__(self, message: str) -> None:
         super().__init__(message, ExitCode.USAGE)
+
+
+def hide_split_password(message: str, arguments: Sequence[str]) -> str:
+    """Return `message`, which quotes `arguments`, unless one may be the rest of a password.
+
+    The shell splits an unquoted URL at a space. The pieces then look like names or options.
+    """
+    own = list(itertools.takewhile(lambda word: word != "--", arguments))
+    from_first_url = itertools.dropwhile(lambda word: "://" not in word, own)
+    for previous, word in itertools.pairwise(from_first_url):
+        may_end_login = "@" in word and "://" not in word
+        may_continue_parameter = "password=" in previous and not word.startswith("--")
+        if may_end_login or may_continue_parameter:
+            return (
+                "invalid arguments, which are not shown because a space may have split a URL's "
+                "password. Write a space in a URL as %20"
+            )
+    return message

@@ -23,12 +23,19 @@ _LONG_HOLD: Final = (
 )
 
 
+def allows_long_hold(own_max_hold: float | None) -> bool:
+    """Return whether the `max_hold` that was passed for a lock says that a long hold is normal."""
+    return own_max_hold is not None and own_max_hold > _LONG_HOLD_S
+
+
 def warn_if_held_long(controller: LeaseController) -> None:
     """Log a warning, once per lease, if a lease without a limit has been held unusually long."""
     held_s = clock.now() - controller.acquired_at
     if held_s < _LONG_HOLD_S or controller.was_reported_as_long:
         return
-    if controller.options.is_long_lived or not controller.is_held_indefinitely:
+    if controller.options.is_long_lived or controller.options.max_hold is not None:
+        return
+    if not controller.is_held_without_planned_end:
         return
     controller.was_reported_as_long = True
     fields = {**controller.log_fields, "lock_held_for": held_s}
@@ -46,7 +53,8 @@ def _locate_holder(controller: LeaseController) -> str:
         if isinstance(thread, threading.Thread):
             return _format_stack(f"Thread {thread.name!r}", capture_thread_stack(thread.ident or 0))
         return _format_stack("Its greenlet", capture_stack(getattr(thread, "gr_frame", None)))
-    return "The task or thread that acquired it has ended without releasing it."
+    # The acquiring task may have passed the lease on, as under `gather()` or `create_task()`.
+    return "The holder's location is unknown."
 
 
 def _format_stack(owner: str, stack: Stack) -> str:

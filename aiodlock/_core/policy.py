@@ -82,7 +82,7 @@ class LockPolicy:
             if controller.owner is not get_current_owner():
                 continue
             is_held_by_caller = tokens.is_owned_by(current_value, controller.token)
-            if is_held_by_caller and waits_indefinitely and controller.is_held_indefinitely:
+            if is_held_by_caller and waits_indefinitely and controller.is_held_without_planned_end:
                 raise RuntimeError(
                     f"Deadlock: this {describe_current_owner()} already holds lock "
                     f"{acquisition.name!r}. {self.deadlock_advice}"

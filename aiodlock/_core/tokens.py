@@ -145,6 +145,13 @@ def is_cooldown(text: str) -> bool:
     return value is not None and value.owner_token == make_cooldown_token(value.owner_token)
 
 
+def is_cooldown_of(value: str | None, owner_token: str, fencing_token: int | None) -> bool:
+    """Return whether a stored value is the cooldown that the release of this lease has left."""
+    if not fencing_token:  # Nothing else tells a client's cooldowns apart.
+        return False
+    return value == format_lock_value(make_cooldown_token(owner_token), fencing_token)
+
+
 def format_tick_holder(holder: str, tick: int) -> str:
     """Return a holder ID that records a cron run's scheduled time, `tick` (a POSIX timestamp).
 

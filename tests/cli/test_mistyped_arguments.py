@@ -29,7 +29,7 @@ MISPLACED_NAMES = {
     "unset name": ("-n -- true job", "missing NAME"),
     "unset name, one word": ("-- true", "missing NAME"),
     "unset name, option": ("-- true -x", "missing NAME"),
-    "unset name, second separator": ("-- env -- true", "missing NAME"),
+    "unset name, later separator": ("-- env true -- x", "missing NAME"),
     "unset name, no separator": ("env true", "read as 'env'"),
     "unset prefix": ("--prefix job -- env true", "missing NAME"),
     "split duration": ("-w 5 min job -- true", "read as 'min'"),
@@ -49,7 +49,39 @@ async def test_run_refuses_a_word_that_is_not_the_name(cli: CliRunner, typo: str
     assert "s3cret" not in errors
 
 
-@pytest.mark.parametrize("words", [["job"], ["--", "-job"], ["two\nlines"], ["my job"]])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "run --url redis://:hunter s3cret@127.0.0.1:1 job -- true",
+        "run --url=redis://:hunter s3cret more@127.0.0.1:1 job -- true",
+        "run --url redis://:hunter two -s3cret@127.0.0.1:1 job -- true",
+        "run --url redis://:hunter -ws3cret@127.0.0.1:1 job -- true",
+        "run --url redis://:hun@ter s3cret@127.0.0.1:1 job -- true",
+        "run --url redis://127.0.0.1:1?password=hunter s3cret job -- true",
+        "show job --url redis://:hunter s3cret@127.0.0.1:1",
+        "doctor --url redis://:hunter s3cret@127.0.0.1:1",
+        "postgres create --url postgresql://app:hunter s3cret@127.0.0.1:1",
+        "--url redis://:hunter s3cret@127.0.0.1:1 ls",
+    ],
+)
+async def test_password_that_a_space_has_split_is_not_shown(cli: CliRunner, line: str) -> None:
+    code, output, errors = await cli(*line.split())
+    assert code == ExitCode.USAGE
+    assert "s3cret" not in output + errors
+    assert "hunter" not in output + errors
+    assert "%20" in errors
+
+
+async def test_error_keeps_its_details_if_only_the_command_has_an_at_sign(
+    cli: CliRunner, server: LockServer
+) -> None:
+    result = await cli("run", "--url", server.url, "my", "job", "--", "echo", "me@example.com")
+    assert "read as 'my'" in result.err
+
+
+@pytest.mark.parametrize(
+    "words", [["job"], ["--", "job"], ["--", "-job"], ["me@job"], ["two\nlines"], ["my job"]]
+)
 async def test_run_accepts_an_unusual_name_and_a_separator_in_the_command(
     server: LockServer, words: list[str]
 ) -> None:

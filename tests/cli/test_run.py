@@ -175,6 +175,7 @@ async def test_run_without_dashes_takes_the_rest_as_the_command(server: LockServ
         (["-E", "256", "n", "--", "true"], "from 0 to 255"),
         (["--ttl", "soon", "n", "--", "true"], "a duration such as"),
         (["--ttl", "0", "n", "--", "true"], "at least 0.01"),
+        (["--min-hold", "0", "n", "--", "true"], "min_hold must be"),
         (["--ttl", "nan", "n", "--", "true"], "a duration such as"),
         (
             ["--ttl", "30", "--max-hold", "1", "n", "--", "true"],

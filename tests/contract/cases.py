@@ -1175,6 +1175,19 @@ async def min_hold_delays_next_acquisition(harness: BackendHarness) -> None:
 
 
 @contract_case
+async def own_cooldown_confirms_a_repeated_release(harness: BackendHarness) -> None:
+    """A release whose reply is lost is confirmed by the cooldown that it has started."""
+    recorder = RecordingObserver()
+    locks, network = await harness.new_proxied_client(observer=recorder, **timeout_options())
+    async with locks.lock("b", min_hold=3600).acquire(wait_timeout=5):
+        pass  # Load the scripts.
+    async with locks.lock("a", min_hold=3600).acquire(wait_timeout=5):
+        lost = network.drop_replies("release_with_cooldown")
+    assert lost() > 0
+    assert recorder.event_names[-2:] == ["acquired", "released"]
+
+
+@contract_case
 async def inspect_and_listing_report_a_cooldown(harness: BackendHarness) -> None:
     client = await new_client(harness)
     lock = client.lock("a", min_hold=3600)
@@ -1530,6 +1543,7 @@ SHARED_LOCK_EXCLUSIONS: Final = {
     "break_lock_admits_next_waiter": CANNOT_BE_STOLEN_REASON,
     "task_can_reenter_reentrant_lock": UNSUPPORTED_OPTION_REASON,
     "min_hold_delays_next_acquisition": UNSUPPORTED_OPTION_REASON,
+    "own_cooldown_confirms_a_repeated_release": UNSUPPORTED_OPTION_REASON,
     "inspect_and_listing_report_a_cooldown": UNSUPPORTED_OPTION_REASON,
     "multi_lock_acquires_all_or_none": EXCLUSIVE_ONLY_REASON,
     "failed_multi_lock_does_not_block_the_next_attempt": EXCLUSIVE_ONLY_REASON,

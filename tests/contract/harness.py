@@ -87,7 +87,7 @@ class NetworkFaults(Protocol):
     """Fault injection for the connections from one client to all of its servers."""
 
     def drop_replies(self, call: str) -> Callable[[], int]:
-        """Drop the next reply to "acquire", "extend" or "release".
+        """Drop the next reply to "acquire", "extend", "release" or "release_with_cooldown".
 
         Returns:
             A function that returns the number of replies dropped so far.

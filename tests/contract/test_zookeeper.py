@@ -19,6 +19,7 @@ ZOOKEEPER_EXCLUSIONS = {
     **dict.fromkeys(
         [
             "min_hold_delays_next_acquisition",
+            "own_cooldown_confirms_a_repeated_release",
             "inspect_and_listing_report_a_cooldown",
             "shorter_job_interval_takes_effect",
             "periodic_job_never_runs_early",

@@ -158,14 +158,14 @@ async def test_warning_says_where_the_holder_waits(
 
 
 @pytest.mark.usefixtures("low_threshold")
-async def test_warning_says_that_the_acquiring_task_has_ended(
+async def test_warning_does_not_blame_a_task_that_only_acquired_the_lock(
     locks: LockClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     lease = await asyncio.create_task(locks.lock("a").acquire())
     await asyncio.sleep(45)
     await lease.release()
     (warning,) = logged_warnings(caplog)
-    assert "has ended without releasing it" in warning
+    assert warning.endswith("\nThe holder's location is unknown.")
 
 
 @pytest.mark.parametrize("style", ["with", "manual"])
@@ -231,12 +231,16 @@ async def test_lock_overrides_max_hold_of_the_client(
         await asyncio.sleep(45)
 
 
-def test_max_hold_of_the_client_shortens_a_ttl_but_not_a_cooldown() -> None:
+def test_max_hold_of_the_client_shortens_only_the_default_ttl() -> None:
     nodes = [f"redis://node{number}" for number in range(3)]
     for cls in (LockClient, sync.LockClient):
         for locks in (cls.from_url("redis://", max_hold=5), cls.redlock(nodes, max_hold=5)):
             assert locks.lock("a").ttl == 5
-            assert locks.lock("a", ttl=60, min_hold=60).ttl == 5
+            assert locks.lock("a", ttl=5, min_hold=60).ttl == 5
+            assert locks.lock("a", ttl=60, max_hold=60).ttl == 60
+            for auto_extend in (True, False):
+                with pytest.raises(ValueError, match=r"client's max_hold \(5 s\).*its own"):
+                    locks.lock("a", ttl=60, auto_extend=auto_extend)
             assert locks.lock("a", max_hold=None).ttl == 30
 
 
@@ -252,6 +256,37 @@ async def test_deadlock_is_detected_with_an_infinite_max_hold(locks: LockClient)
     async with locks.lock("a", max_hold=math.inf):
         with pytest.raises(RuntimeError, match="Deadlock"):
             await locks.lock("a").acquire()
+
+
+@pytest.mark.parametrize(
+    ("outer", "inner"), [("lock", "lock"), ("read_lock", "write_lock"), ("write_lock", "read_lock")]
+)
+async def test_only_a_locks_own_max_hold_turns_off_deadlock_detection(
+    make_client: MakeClient, outer: str, inner: str
+) -> None:
+    locks = make_client(max_hold=40)
+    async with getattr(locks, outer)("a"):
+        with pytest.raises(RuntimeError, match=r"[Dd]eadlock"):
+            await getattr(locks, inner)("a").acquire()
+    with pytest.raises(LeaseLostError):
+        async with getattr(locks, outer)("a", max_hold=40):
+            await getattr(locks, inner)("a").acquire()
+
+
+async def test_last_permit_is_a_deadlock_despite_max_hold_of_the_client(
+    make_client: MakeClient,
+) -> None:
+    semaphore = make_client(max_hold=40).semaphore("a", permits=2)
+    async with semaphore, semaphore:
+        with pytest.raises(RuntimeError, match="deadlock"):
+            await semaphore.acquire()
+
+
+@pytest.mark.parametrize("max_hold", [math.inf, 1e300])
+@pytest.mark.parametrize("min_hold", [0, 1e299, math.inf])
+def test_min_hold_keeps_its_own_range_without_a_limit(min_hold: float, max_hold: float) -> None:
+    with pytest.raises(ValueError, match=r"^min_hold must"):
+        LockClient.from_url("redis://").lock("a", min_hold=min_hold, max_hold=max_hold)
 
 
 async def test_lock_info_gives_the_age_of_the_oldest_holder(locks: LockClient) -> None:

@@ -46,6 +46,10 @@ async def test_async_methods_name_the_option(locks: LockClient) -> None:
     async with lock as lease:
         with pytest.raises(TypeError, match="Pass 'ttl'"):
             await lease.extend(5, replace_ttl=True)
+    multi_lock: Any = locks.multi_lock("a", "b")
+    async with multi_lock as leases:
+        with pytest.raises(TypeError, match="Pass 'ttl'"):
+            await leases.extend(additional_time=5)
 
 
 def test_blocking_methods_name_the_option() -> None:
@@ -56,3 +60,6 @@ def test_blocking_methods_name_the_option() -> None:
                 method(blocking=False)
         with lock as lease, pytest.raises(TypeError, match="Pass 'ttl'"):
             lease.extend(5, replace_ttl=True)
+        multi_lock: Any = locks.multi_lock("a", "b")
+        with multi_lock as leases, pytest.raises(TypeError, match="Pass 'ttl'"):
+            leases.extend(additional_time=5)

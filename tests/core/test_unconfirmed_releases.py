@@ -133,7 +133,7 @@ async def test_old_holder_outside_our_hold_proves_nothing(
     assert_unconfirmed(recorder, caplog)
 
 
-async def test_own_cooldown_proves_nothing(
+async def test_own_cooldown_confirms_the_release(
     observed: LockClient,
     proxy: ChaosProxy,
     recorder: RecordingObserver,
@@ -144,6 +144,30 @@ async def test_own_cooldown_proves_nothing(
     recorder.events.clear()
     async with observed.lock("a", min_hold=60):
         await asyncio.sleep(0.5)
+        fault = drop_script_replies(proxy, "release_with_cooldown")
+    assert fault.hits == 1
+    assert recorder.event_names == ["waiting", "acquired", "released"]
+    assert logged_warnings(caplog) == []
+
+
+@pytest.mark.parametrize("is_own_client", [True, False])
+async def test_cooldown_of_another_lease_proves_nothing(
+    observed: LockClient,
+    redis: Redis,
+    proxy: ChaosProxy,
+    recorder: RecordingObserver,
+    caplog: pytest.LogCaptureFixture,
+    is_own_client: bool,
+) -> None:
+    async with observed.lock("b", min_hold=60):
+        pass  # Load the script.
+    recorder.events.clear()
+    async with observed.lock("a", min_hold=60) as lease:
+        await asyncio.sleep(0.5)
+        value = f"other:{'0' * 32}:0/{lease.fencing_token}"
+        if is_own_client:
+            value = f"{lease.holder}:0/{lease.fencing_token - 1}"
+        await redis.set(KEY, value)
         drop_script_replies(proxy, "release_with_cooldown")
     assert_unconfirmed(recorder, caplog)
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import math
+import weakref
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 from unittest import mock
@@ -17,6 +19,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import StatusCode, Tracer
 
 from aiodlock import (
+    AcquiredEvent,
     Backoff,
     Lease,
     LeaseLostError,
@@ -306,6 +309,63 @@ async def test_gauge_gives_the_oldest_hold_of_all_clients(
             await oldest.release()
             assert get_ages(telemetry) == {"lock": 2, "read": 2}
         assert get_ages(telemetry) == {}
+
+
+async def test_gauge_omits_the_holds_of_another_provider(
+    telemetry: Telemetry, locks: LockClient, make_client: MakeClient
+) -> None:
+    other_telemetry = Telemetry()
+    other = make_client(observer=other_telemetry.observer())
+    async with locks.lock("a"), other.read_lock("b"):
+        assert get_ages(telemetry) == {"lock": 0}
+        assert get_ages(other_telemetry) == {"read": 0}
+
+
+def test_gauge_joins_observers_from_before_and_after_the_global_provider_was_set() -> None:
+    script = """
+import asyncio
+from opentelemetry import metrics
+from aiodlock import LockClient
+from aiodlock.otel import OtelObserver
+from tests.integrations.test_otel import Telemetry, get_ages
+
+telemetry = Telemetry()
+observers = [OtelObserver(), OtelObserver(meter_provider=metrics.get_meter_provider())]
+metrics.set_meter_provider(telemetry.meters)
+observers += [OtelObserver(), telemetry.observer()]
+
+async def main():
+    for observer in observers:
+        async with LockClient.from_url("memory://", observer=observer, request_timeout=30) as locks:
+            async with locks.lock("a"):
+                print(*get_ages(telemetry))
+
+asyncio.run(main())
+"""
+    code, output, errors = processes.run_script(script)
+    assert (code, output) == (0, "lock\n" * 4), errors
+
+
+def test_holds_of_closed_loops_are_dropped_without_a_metrics_sdk() -> None:
+    async def abandon_hold() -> weakref.ref[asyncio.AbstractEventLoop]:
+        OtelObserver().acquired(AcquiredEvent(**fields, acquisition=-len(loops)))
+        return weakref.ref(asyncio.get_running_loop())
+
+    fields: dict[str, Any] = dict.fromkeys(["fencing_token", "waited", "held_for", "remaining"], 0)
+    fields |= {"name": "a", "kind": "lock", "holder": "me", "is_long_lived": False}
+    loops: list[weakref.ref[asyncio.AbstractEventLoop]] = []
+    while len(loops) < 3:
+        loops.append(asyncio.run(abandon_hold()))
+    gc.collect()
+    assert [loop() for loop in loops[:-1]] == [None, None]
+
+
+@pytest.mark.parametrize(("max_hold", "ages"), [(600, {"lock": 0}), (7200, {})])
+async def test_gauge_omits_a_lock_whose_own_limit_allows_a_long_hold(
+    telemetry: Telemetry, locks: LockClient, max_hold: float, ages: dict[str, float]
+) -> None:
+    async with locks.lock("a", max_hold=max_hold):
+        assert get_ages(telemetry) == ages
 
 
 async def test_gauge_omits_leases_that_a_fork_inherited(

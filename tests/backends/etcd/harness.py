@@ -39,6 +39,7 @@ class EtcdHarness(UrlHarness):
         "acquire": b"request_put",
         "extend": b"lease/keepalive",
         "release": b"kv/deleterange",
+        "release_with_cooldown": b"request_put",
     }
 
     def __init__(self, server: EtcdServer) -> None:

@@ -37,6 +37,7 @@ IN_MEMORY_EXCLUSIONS: Final = dict.fromkeys(
         "client_reconnects_after_connection_loss",
         "late_acquire_request_cannot_take_released_lock",
         "operations_survive_lost_reply",
+        "own_cooldown_confirms_a_repeated_release",
         "repeated_release_raises_only_after_an_overlap",
         "unresponsive_server_does_not_delay_lease_loss",
     ],
