@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final, TypedDict
 
-_EXTEND_ADVICE: Final = "Pass 'ttl' to extend(), which ensures that at least that much time remains"
+_EXTEND_ADVICE: Final = "Pass 'ttl' to extend(). It is the time that should remain, not an addition"
 # The keywords of redis-py's `Redis.lock`, `Lock.acquire` and `Lock.extend`. None is accepted as an
 # alias, because the closest option behaves differently.
 _REDIS_PY_ADVICE: Final = {
@@ -14,7 +14,7 @@ _REDIS_PY_ADVICE: Final = {
         "To limit the wait for the lock, use 'wait_timeout'"
     ),
     "blocking_timeout": "Use 'wait_timeout'",
-    "blocking": "For a single attempt, use try_acquire() or 'wait_timeout=0'",
+    "blocking": "For one attempt, use try_acquire(wait_timeout=0), and keep the lease it returns",
     "sleep": "Waiters are notified. To poll instead, create the lock with 'retry=Backoff(...)'",
     "token": "Each lease gets its own 'owner_token'. To name the holder, set the client's 'label'",
     "thread_local": "Remove it. Each acquisition returns its own lease",

@@ -17,9 +17,9 @@ from .stacks import Stack, capture_stack, capture_task_stack, capture_thread_sta
 
 _LONG_HOLD_S: Final = 600.0
 _LONG_HOLD: Final = (
-    "Lock %r has been held for %.0f s, and is renewed until it is released. To stop a holder that "
-    "hangs, set 'max_hold' on the lock or the client. If this is intended, pass max_hold=math.inf."
-    "\n%s"
+    "Lock %r has been held for %.0f s, and is renewed until it is released. To free it when its "
+    "holder hangs, set 'max_hold' on the lock or the client. If this is intended, pass "
+    "max_hold=math.inf.\n%s"
 )
 
 

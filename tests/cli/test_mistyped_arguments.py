@@ -40,6 +40,13 @@ MISPLACED_NAMES = {
 }
 
 
+@pytest.mark.parametrize("line", ["run --prefix '' job -- true", "wait --prefix '' job"])
+async def test_empty_prefix_does_not_make_a_lock_seem_free(cli: CliRunner, line: str) -> None:
+    code, _, errors = await cli(*shlex.split(line))
+    assert code == ExitCode.USAGE
+    assert "--prefix is empty" in errors
+
+
 @pytest.mark.parametrize("typo", MISPLACED_NAMES)
 async def test_run_refuses_a_word_that_is_not_the_name(cli: CliRunner, typo: str) -> None:
     line, cause = MISPLACED_NAMES[typo]

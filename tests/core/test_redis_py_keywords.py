@@ -41,7 +41,7 @@ def test_creating_a_lock_names_all_options_at_once(make_lock: Any) -> None:
 async def test_async_methods_name_the_option(locks: LockClient) -> None:
     lock: Any = locks.lock("a")
     for method in (lock.acquire, lock.try_acquire):
-        with pytest.raises(TypeError, match=r"use try_acquire\(\)"):
+        with pytest.raises(TypeError, match=r"use try_acquire\(wait_timeout=0\)"):
             await method(blocking=False)
     async with lock as lease:
         with pytest.raises(TypeError, match="Pass 'ttl'"):
@@ -56,7 +56,7 @@ def test_blocking_methods_name_the_option() -> None:
     with sync.LockClient.from_url("memory://", request_timeout=30) as locks:
         lock: Any = locks.lock("a")
         for method in (lock.acquire, lock.try_acquire):
-            with pytest.raises(TypeError, match=r"use try_acquire\(\)"):
+            with pytest.raises(TypeError, match=r"use try_acquire\(wait_timeout=0\)"):
                 method(blocking=False)
         with lock as lease, pytest.raises(TypeError, match="Pass 'ttl'"):
             lease.extend(5, replace_ttl=True)

@@ -27,6 +27,7 @@ from aiodlock._cli.options import (
     log,
     parse_duration,
     parse_name,
+    require_prefix,
 )
 from aiodlock._cli.terminal import format_duration, format_name_for_display
 from aiodlock._core.wait_status import OUTAGE_LOG_DELAY_S
@@ -85,6 +86,7 @@ def compute_poll_delay(report: LockReport | None) -> float:
 
 async def _run(args: argparse.Namespace) -> int:
     require_valid_name(args)
+    require_prefix(args)
     started_at = time.monotonic()
     async with open_admin_client(args) as admin:
         report = await _LockPoller(admin, args, started_at).wait_until_free()
