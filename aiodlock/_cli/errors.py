@@ -37,8 +37,8 @@ class UsageError(CommandError):
         super().__init__(message, ExitCode.USAGE)
 
 
-def hide_split_password(message: str, arguments: Sequence[str]) -> str:
-    """Return `message`, which quotes `arguments`, unless one may be the rest of a password.
+def hide_split_password(message: str, arguments: Sequence[str], *, summary: str) -> str:
+    """Return `message`, which quotes `arguments`, or `summary` if one may be part of a password.
 
     The shell splits an unquoted URL at a space. The pieces then look like names or options.
     """
@@ -49,7 +49,7 @@ def hide_split_password(message: str, arguments: Sequence[str]) -> str:
         may_continue_parameter = "password=" in previous and not word.startswith("--")
         if may_end_login or may_continue_parameter:
             return (
-                "invalid arguments, which are not shown because a space may have split a URL's "
+                f"{summary}. The arguments are not shown, because a space may have split a URL's "
                 "password. Write a space in a URL as %20"
             )
     return message

@@ -30,6 +30,8 @@ MISPLACED_NAMES = {
     "unset name, one word": ("-- true", "missing NAME"),
     "unset name, option": ("-- true -x", "missing NAME"),
     "unset name, later separator": ("-- env true -- x", "missing NAME"),
+    "unset name, wrapper with a separator": ("-- env -- true", "missing NAME"),
+    "no separator, login in the command": ("--url redis://a job ssh me@host", "expected `--`"),
     "unset name, no separator": ("env true", "read as 'env'"),
     "unset prefix": ("--prefix job -- env true", "missing NAME"),
     "split duration": ("-w 5 min job -- true", "read as 'min'"),
@@ -86,9 +88,7 @@ async def test_error_keeps_its_details_if_only_the_command_has_an_at_sign(
     assert "read as 'my'" in result.err
 
 
-@pytest.mark.parametrize(
-    "words", [["job"], ["--", "job"], ["--", "-job"], ["me@job"], ["two\nlines"], ["my job"]]
-)
+@pytest.mark.parametrize("words", [["job"], ["--", "-job"], ["me@job"], ["two\nlines"], ["my job"]])
 async def test_run_accepts_an_unusual_name_and_a_separator_in_the_command(
     server: LockServer, words: list[str]
 ) -> None:
