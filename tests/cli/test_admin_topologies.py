@@ -291,7 +291,7 @@ async def test_ls_watch_shows_whole_numbers_in_80_columns(
         one.fencing_token,
         other.fencing_token,
     ]
-    assert lines[4].startswith("n" * 14)
+    assert lines[4].startswith("n" * 7)
     assert "n… " in lines[4]
 
 

@@ -152,9 +152,10 @@ async def test_verbose_run_logs_each_step(server: LockServer) -> None:
     assert ended == "aiodlock: the command exited with code 0; released lock 'n'"
 
 
-async def test_run_without_dashes_takes_the_rest_as_the_command(server: LockServer) -> None:
-    """As with `flock`, options after the command name belong to the command."""
-    assert (await run_cli(server.url, "n", "echo", "-n", "a", "--", "b"))[1] == "a -- b"
+async def test_everything_after_the_first_separator_belongs_to_the_command(
+    server: LockServer,
+) -> None:
+    assert (await run_cli(server.url, "n", "--", "echo", "-n", "a", "--", "b"))[1] == "a -- b"
     assert (await run_cli(server.url, "n", "--", "echo", "--", "-n"))[1] == "-- -n\n"
 
 

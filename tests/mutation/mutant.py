@@ -186,7 +186,9 @@ def _loaded_scripts() -> set[LuaScript]:
 
 def script_sources() -> dict[str, str]:
     """Return the source of each script by name, including any active mutation."""
-    return {script.name: script.source for script in _loaded_scripts()}
+    # Of two scripts with one name, keep the one that has a prelude.
+    scripts = sorted(_loaded_scripts(), key=lambda script: len(script.source))
+    return {script.name: script.source for script in scripts}
 
 
 def script_source(name: str) -> str:
