@@ -162,7 +162,7 @@ async def test_misconfiguration_is_reported(
 
 async def has_rewritten_aof(server: LockServer) -> bool:
     """Return whether `INFO` shows the values that the documentation says to wait for."""
-    guide = (ROOT / "docs/operations/connections.md").read_text("utf-8")
+    guide = (ROOT / "docs/backends/redis.md").read_text("utf-8")
     expected = re.findall(r"`(aof_\w+):(\w+)`", guide)
     assert expected
     info = await redis_servers.get_info(server, "persistence")
