@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import importlib.metadata
 import json
 import re
 import signal
@@ -13,7 +12,6 @@ from typing import Any
 
 import httpx2
 import pytest
-from packaging.version import Version
 from redis.asyncio import Redis
 
 import conftest
@@ -270,9 +268,11 @@ def wait_for_outage(**_):
 async def test_celery_task_survives_a_restart_of_the_server_for_broker_and_locks(
     recipe: str, tmp_path: Path
 ) -> None:
-    """The task fails to get its lock, and its retry cannot be published either."""
-    if Version(importlib.metadata.version("celery")) >= Version("5.7"):
-        pytest.skip("the worker exits, and the task returns only after the visibility timeout")
+    """The task fails to get its lock, and its retry cannot be published either.
+
+    This fails on Celery 5.7.0, whose worker exits when the broker goes down. Do not skip it for a
+    version: a failure means that the guide's recipe is not enough on that version.
+    """
     if recipe == "guide":
         source = read_named_block("integrations/celery.md", "tasks.py")
     else:
