@@ -21,7 +21,7 @@ def test_sale_after_reading_the_version_is_not_overwritten(tmp_path: Path) -> No
     """The last read uses a new connection, so it sees only what was committed."""
     path = tmp_path / "shop.db"
     example: dict[str, Any] = {}
-    for heading in ("### Unique constraint", "### Atomic update", "### Optimistic locking"):
+    for heading in ("## Unique constraint", "## Atomic update", "## Optimistic locking"):
         (source,) = extract_code_blocks(PAGE, heading)
         exec(source.replace(":memory:", path.as_posix()), example)
 
@@ -40,7 +40,7 @@ def test_sale_after_reading_the_version_is_not_overwritten(tmp_path: Path) -> No
 def test_duplicate_keeps_the_earlier_rows_of_a_postgres_transaction(
     postgres: LockServer, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (source,) = extract_code_blocks(PAGE, "### Unique constraint")
+    (source,) = extract_code_blocks(PAGE, "## Unique constraint")
     source = re.sub(r"sqlite3\.connect\(.*", "connection", source)
     source = source.replace("sqlite3", "psycopg").replace("?", "%s")
     with psycopg.connect(postgres.url) as connection:
