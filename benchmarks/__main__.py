@@ -61,7 +61,7 @@ def _run_measure_command(argv: list[str]) -> None:
     parser.add_argument("--page", type=Path, help="update the report in this Markdown file")
     options = parser.parse_args(argv)
     try:
-        scenarios = select_scenarios(options.scenarios) if options.scenarios else SCENARIOS
+        scenarios = select_scenarios(options.scenarios or (), SCENARIOS) or SCENARIOS
     except ValueError as error:
         parser.error(str(error))
     plan = BenchmarkPlan(

@@ -45,6 +45,7 @@ _WAIT_TIMEOUT_S: Final = 2.0
 _SETTLED_AT_S: Final = _WAIT_TIMEOUT_S + 1
 _DURATION_S: Final = 8.0
 _ROUND_TRIPS_MS: Final = (2, 30)
+_HEADINGS: Final = {"before_per_s": "Before the first timeouts", "after_per_s": "Overloaded"}
 
 
 def _make_lock(client: Any, name: str) -> Any:
@@ -176,17 +177,17 @@ async def _run(rounds: int) -> BenchmarkResults:
     return results
 
 
-def render_section(results: BenchmarkResults) -> str:
-    """Return the generated section of the benchmarks page."""
+def render_section(results: BenchmarkResults, metrics: Sequence[str] = tuple(_HEADINGS)) -> str:
+    """Render a table of `metrics`, and a paragraph on how it was measured."""
     header = ["Library"]
     for scenario in results.iter_scenarios():
-        header += [f"Before the first timeouts, {scenario}", f"Overloaded, {scenario}"]
+        header += [f"{_HEADINGS[metric]}, {scenario}" for metric in metrics]
     header.append("Errors other than timeouts, all runs")
     rows = []
     for row in _ROWS:
         cells = [row.label]
         for scenario in results.iter_scenarios():
-            for metric in ("before_per_s", "after_per_s"):
+            for metric in metrics:
                 summary = results.summarize(scenario, row.label, metric)
                 cells.append(format_number(summary.median) if summary else "")
         runs = [run for run in results.runs if run.client == row.label]
@@ -197,7 +198,7 @@ def render_section(results: BenchmarkResults) -> str:
 
 def update_page(page: Path, results: BenchmarkResults) -> None:
     """Replace the section on overload in the benchmarks page."""
-    replace_sections(page, {"overload": render_section(results)})
+    replace_sections(page, {"overload": render_section(results, ["after_per_s"])})
 
 
 def main() -> None:

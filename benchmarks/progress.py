@@ -53,7 +53,7 @@ _TABLES: Final = {
         "Longest time without a holder (s)": (_KILLED_WAITER, "longest_idle_s"),
     },
 }
-"""The scenario and the metric of each column, by section of the page."""
+"""The scenario and the metric of each column, by table."""
 
 
 def _iter_scenarios() -> Iterator[Scenario]:
@@ -73,10 +73,10 @@ def _iter_scenarios() -> Iterator[Scenario]:
 SCENARIOS: Final = tuple(_iter_scenarios())
 
 
-def render_sections(results: BenchmarkResults) -> dict[str, str]:
-    """Return the generated sections of the benchmarks page, by name."""
-    tables = {name: _render_table(results, columns) for name, columns in _TABLES.items()}
-    return {**tables, "progress": render_environment(results)}
+def render_report(results: BenchmarkResults) -> str:
+    """Render every table, and a paragraph on how they were measured."""
+    tables = [_render_table(results, columns) for columns in _TABLES.values()]
+    return "\n\n".join([*tables, render_environment(results)])
 
 
 def _render_table(results: BenchmarkResults, columns: Mapping[str, tuple[Scenario, str]]) -> str:
@@ -116,8 +116,9 @@ def _describe_failed_batch(label: str, template: Scenario, runs: Sequence[RunRes
 
 
 def update_page(page: Path, results: BenchmarkResults) -> None:
-    """Replace the sections on progress in the benchmarks page."""
-    replace_sections(page, render_sections(results))
+    """Replace the section on a killed waiter in the benchmarks page."""
+    table = _render_table(results, _TABLES["killed"])
+    replace_sections(page, {"killed": f"{table}\n\n{render_environment(results)}"})
 
 
 def main() -> None:
@@ -128,7 +129,7 @@ def main() -> None:
     )
     parser.add_argument("--rounds", type=int, default=ROUNDS, help="default: %(default)s")
     parser.add_argument(
-        "--docs", action="store_true", help="update the documentation's results and tables"
+        "--docs", action="store_true", help="update the documentation's results and table"
     )
     options = parser.parse_args()
     try:
@@ -141,7 +142,7 @@ def main() -> None:
         results.save(RESULTS)
         # Reload, so that the page matches the rounded values in the file.
         update_page(PAGE, BenchmarkResults.load(RESULTS))
-    sys.stdout.write("\n\n".join(render_sections(results).values()) + "\n")
+    sys.stdout.write(f"{render_report(results)}\n")
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Protocol, TypeVar
 
 WARM_UP_S: Final = 0.3
 ROUNDS: Final = 5
@@ -94,9 +94,15 @@ SCENARIOS: Final = (
 )  # fmt: skip
 
 
-def select_scenarios(
-    patterns: Iterable[str], scenarios: Sequence[Scenario] = SCENARIOS
-) -> tuple[Scenario, ...]:
+class _Named(Protocol):
+    @property
+    def name(self) -> str: ...
+
+
+_NamedT = TypeVar("_NamedT", bound=_Named)
+
+
+def select_scenarios(patterns: Iterable[str], scenarios: Sequence[_NamedT]) -> tuple[_NamedT, ...]:
     """Return the scenarios that match any of `patterns`.
 
     A pattern is a full name such as "cycle-100", or the part before a dash such as "cycle".
@@ -116,5 +122,5 @@ def select_scenarios(
     )
 
 
-def _matches_pattern(scenario: Scenario, pattern: str) -> bool:
+def _matches_pattern(scenario: _Named, pattern: str) -> bool:
     return scenario.name == pattern or scenario.name.startswith(f"{pattern}-")

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import os
 import statistics
 import sys
 import time
@@ -24,8 +23,8 @@ from typing import Final, TypeAlias
 
 from aiodlock import LockClient
 
-from ..harness.environment import get_commit
-from ..report.markdown import format_commit, format_number, format_table, replace_sections
+from ..harness.environment import describe_environment
+from ..report.markdown import format_environment, format_number, format_table, replace_sections
 from ..scenarios import ROUNDS
 
 LockFactory: TypeAlias = Callable[[str], AbstractAsyncContextManager[object]]
@@ -52,27 +51,29 @@ def make_aiodlock_factory(url: str) -> ClientFactory:
     return connect
 
 
-def compare_clients(factories: Mapping[str, ClientFactory], *, server: str) -> None:
-    """Measure the clients and print a table. `server` is the server's name and version."""
+def compare_clients(factories: Mapping[str, ClientFactory], *, section: str, server: str) -> None:
+    """Measure the clients and print a table.
+
+    Args:
+        factories: The clients, by column heading.
+        section: The name in the page's markers for this table.
+        server: The server's name and version.
+    """
     parser = argparse.ArgumentParser()
     parser.add_argument("--rounds", type=int, default=ROUNDS, help="default: %(default)s")
     parser.add_argument("--page", type=Path, help="update the table in this Markdown file")
     options = parser.parse_args()
-    commit = format_commit(get_commit())
+    environment = {**describe_environment(), "server": server}
     times_ms = asyncio.run(_measure_all(factories, options.rounds))
     rows = [
         (workload, *(_format_median_and_range(by_client[client]) for client in factories))
         for workload, by_client in times_ms.items()
     ]
-    report = (
-        f"{format_table(('Operation', *factories), rows)}\n\n"
-        f"Each figure is the median of {options.rounds} rounds at commit {commit}, "
-        "with the range in parentheses. "
-        f"The clients and {server} shared one {os.cpu_count()}-core machine."
-    )
+    table = format_table(("Time (ms)", *factories), rows)
+    report = f"{table}\n\n{format_environment(environment, options.rounds)}"
     sys.stdout.write(f"{report}\n")
     if options.page:
-        replace_sections(options.page, {"performance": report})
+        replace_sections(options.page, {section: report})
 
 
 async def _measure_all(
@@ -80,11 +81,9 @@ async def _measure_all(
 ) -> dict[str, dict[str, list[float]]]:
     """Return the times in milliseconds of every round, by workload and client."""
     workloads: dict[str, Callable[[LockFactory, LockFactory], Awaitable[float]]] = {
-        "Uncontended acquire and release": _measure_cycle,
-        "Passing the lock to a waiter": _measure_handoff,
-        f"Passing the lock through a queue of {_WAITERS} waiters": partial(
-            _measure_queue, waiters=_WAITERS
-        ),
+        "Uncontended cycle": _measure_cycle,
+        "Hand-off to a waiter": _measure_handoff,
+        f"Hand-offs through {_WAITERS} waiters": partial(_measure_queue, waiters=_WAITERS),
     }
     times_ms: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     for round_number in range(-1, rounds):  # Round -1 only warms up the server.
@@ -150,4 +149,4 @@ async def _measure_queue(
 
 def _format_median_and_range(values: Collection[float]) -> str:
     median, low, high = map(format_number, (statistics.median(values), min(values), max(values)))
-    return f"{median} ms ({low} to {high})"
+    return f"{median} ({low}\N{EN DASH}{high})"

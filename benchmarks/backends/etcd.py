@@ -50,5 +50,6 @@ if __name__ == "__main__":
                 "aiodlock": make_aiodlock_factory(server.url),
                 "etcd's built-in lock": partial(connect_etcd_lock_service, server.url),
             },
+            section="etcd",
             server=f"etcd {version}",
         )

@@ -40,5 +40,6 @@ if __name__ == "__main__":
                 "aiodlock on PostgreSQL": make_aiodlock_factory(postgres.url),
                 "aiodlock on Valkey": make_aiodlock_factory(valkey.url),
             },
+            section="postgres",
             server=f"PostgreSQL {asyncio.run(_get_version(postgres.url))}",
         )

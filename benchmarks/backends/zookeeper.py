@@ -48,5 +48,6 @@ if __name__ == "__main__":
                 "aiodlock": make_aiodlock_factory(server.url),
                 "kazoo": lambda: connect_kazoo(server.port),
             },
+            section="zookeeper",
             server=f"ZooKeeper {version}",
         )

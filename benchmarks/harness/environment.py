@@ -45,10 +45,11 @@ def describe_environment() -> dict[str, Any]:
     }
 
 
-def get_commit() -> str:
+def get_commit(checkout: Path = ROOT) -> str:
     """Return the current commit hash, marked as dirty if there are uncommitted changes."""
-    sha = _run_command("git", "rev-parse", "HEAD") or "unknown"
-    return f"{sha} (dirty)" if _run_command("git", "status", "--porcelain") else sha
+    git = ("git", "-C", str(checkout))
+    sha = _run_command(*git, "rev-parse", "HEAD") or "unknown"
+    return f"{sha} (dirty)" if _run_command(*git, "status", "--porcelain") else sha
 
 
 def _get_package_versions() -> dict[str, str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from ..adapters import CLIENTS
 from ..harness.results import BenchmarkResults, MetricSummary
@@ -58,15 +58,6 @@ PAGE_TABLES: Final[dict[str, tuple[Sequence[str], list[tuple[str, str, str]]]]] 
         [
             ("cycle-100", "client_cpu_us", "Client CPU time per cycle (µs)"),
             ("cycle-100", "server_cpu_us", "Server CPU time per cycle (µs)"),
-        ],
-    ),
-    "leases": (
-        ("aiodlock",),
-        [
-            ("leases-10000", "client_cpu_s_per_s", "Client CPU usage (cores)"),
-            ("leases-10000", "server_cpu_s_per_s", "Server CPU usage (cores)"),
-            ("leases-10000", "resident_kb", "Client memory per lease (kB)"),
-            ("leases-10000", "lost", "Lost leases"),
         ],
     ),
 }
@@ -202,14 +193,17 @@ def _format_median(results: BenchmarkResults, scenario: str, client: str, metric
 
 def render_environment(results: BenchmarkResults) -> str:
     """Render a paragraph that says how and when the results were measured."""
-    environment, machine = results.environment, results.environment["machine"]
+    return format_environment(results.environment, results.rounds)
+
+
+def format_environment(environment: Mapping[str, Any], rounds: int) -> str:
+    """Format the commit, software and hardware of a measurement."""
+    machine = environment["machine"]
     return (
-        f"These results were measured on {environment['date'][:10]} at commit "
-        f"{format_commit(environment['commit'])}, "
-        f"with {environment['python']} and {environment['server']}. "
-        f"The clients and servers shared one machine ({machine['cpu']}, {machine['cores']} cores), "
-        f"whose load average was {machine['load']:.1f} at the start. "
-        f"The number of rounds was {results.rounds}."
+        f"Commit {format_commit(environment['commit'])}, {environment['date'][:10]}, "
+        f"{environment['python']}, {environment['server']}, "
+        f"{machine['cpu']} with {machine['cores']} cores, load {machine['load']:.1f}. "
+        f"Rounds: {rounds}."
     )
 
 

@@ -7,17 +7,12 @@ import asyncio
 import functools
 import sys
 from pathlib import Path
-from typing import Final
 
-from ..harness.environment import ROOT
 from ..harness.results import BenchmarkResults
 from ..harness.runner import BenchmarkPlan, run_benchmarks
 from ..scenarios import ROUNDS, select_scenarios
 from .scenarios import SCENARIOS
-from .tables import render_criteria, render_sections, update_page
-
-RESULTS: Final = ROOT / "docs/benchmarks/scaling.json"
-PAGE: Final = ROOT / "docs/operations/scaling.md"
+from .tables import render_criteria, render_sections
 
 
 def main() -> None:
@@ -33,9 +28,6 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=ROUNDS, help="default: %(default)s")
     parser.add_argument("--out", type=Path, help="save the results to this JSON file")
     parser.add_argument("--load", type=Path, help="use these saved results instead of measuring")
-    parser.add_argument(
-        "--docs", action="store_true", help="update the documentation's results and tables"
-    )
     options = parser.parse_args()
     try:
         scenarios = select_scenarios(options.scenarios or (), SCENARIOS) or SCENARIOS
@@ -48,11 +40,6 @@ def main() -> None:
         results = asyncio.run(run_benchmarks(plan, functools.partial(print, file=sys.stderr)))
     if options.out:
         results.save(options.out)
-    if options.docs:
-        results.save(RESULTS)
-        # Reload, so that the page matches the rounded values in the file.
-        results = BenchmarkResults.load(RESULTS)
-        update_page(PAGE, results)
     for name, body in {**render_sections(results), "criteria": render_criteria(results)}.items():
         sys.stdout.write(f"### {name}\n\n{body}\n\n")
 

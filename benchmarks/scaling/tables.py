@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import Final
 
 from ..harness.results import BenchmarkResults
@@ -14,7 +13,6 @@ from ..report.markdown import (
     format_table,
     get_library_label,
     render_environment,
-    replace_sections,
 )
 from ..thresholds import MISSED, NOT_MEASURED, evaluate_threshold
 from .scenarios import CRITERIA
@@ -49,7 +47,7 @@ _TARGET_UTILIZATION: Final = 0.5
 
 
 def render_sections(results: BenchmarkResults) -> dict[str, str]:
-    """Return the generated sections of the documentation page, by name."""
+    """Return the sections of the report, by name."""
     return {
         **{group: _render_group(results, group, columns) for group, columns in _TABLES.items()},
         "estimate": _render_estimate(results),
@@ -61,11 +59,6 @@ def render_criteria(results: BenchmarkResults) -> str:
     """Render a table that shows which criteria the results meet."""
     header = ("Scenario and metric", "Measured value", "Required value", "Result")
     return format_table(header, format_criteria(results))
-
-
-def update_page(page: Path, results: BenchmarkResults) -> None:
-    """Replace each generated section of `page`."""
-    replace_sections(page, render_sections(results))
 
 
 def _render_group(results: BenchmarkResults, group: str, columns: Mapping[str, str]) -> str:

@@ -5,12 +5,17 @@ from __future__ import annotations
 import dataclasses
 import json
 import shutil
-from collections.abc import Callable
+import subprocess
+import sys
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
+from redis import Redis
 
+from aiodlock.testing import LockServer, lock_server
 from benchmarks import failover, overload, polling, progress
 from benchmarks.failover_worker import GRACE
 from benchmarks.harness import metrics
@@ -18,6 +23,11 @@ from benchmarks.harness.environment import ROOT
 from benchmarks.harness.metrics import HoldInterval
 from benchmarks.harness.results import BenchmarkResults, RunResult
 from benchmarks.harness.runner import BenchmarkPlan, measure_scenario, run_benchmarks
+from benchmarks.interfaces import tables as interface_tables
+from benchmarks.interfaces.apps import make_order
+from benchmarks.interfaces.drivers import Trial, time_service
+from benchmarks.interfaces.rows import ROWS, Row
+from benchmarks.interfaces.runner import LIBRARIES
 from benchmarks.report import markdown
 from benchmarks.scaling import tables
 from benchmarks.scenarios import Scenario
@@ -110,22 +120,94 @@ def test_scaling_criteria_are_reported_as_met_or_missed() -> None:
     assert statuses["10,000 waiters: script calls per acquisition"] == "not measured"
 
 
+PAGE_UPDATERS = {
+    "results.json": markdown.update_page,
+    "interfaces.json": interface_tables.update_page,
+    "overload.json": overload.update_page,
+    "polling.json": polling.update_page,
+    "progress.json": progress.update_page,
+}
+SAVED_RESULTS = {path.name for path in (ROOT / "docs/benchmarks").glob("*.json")}
+
+
+@pytest.mark.parametrize("data", sorted(SAVED_RESULTS - {"comparison.json"}))
+def test_page_matches_the_saved_results(data: str, tmp_path: Path) -> None:
+    page = ROOT / "docs/benchmarks.md"
+    copy = Path(shutil.copy(page, tmp_path))
+    PAGE_UPDATERS[data](copy, BenchmarkResults.load(ROOT / "docs/benchmarks" / data))
+    assert copy.read_bytes() == page.read_bytes()
+
+
+@pytest.fixture(scope="module")
+def interface_server() -> Iterator[LockServer]:
+    with lock_server() as server:
+        yield server
+
+
+def count_commands(url: str, *names: str) -> int:
+    with Redis.from_url(url) as client:
+        stats: Any = client.info("commandstats")
+    return sum(stats.get(f"cmdstat_{name}", {"calls": 0})["calls"] for name in names)
+
+
+# Rows with the same label differ only in their concurrency.
 @pytest.mark.parametrize(
-    ("page", "data", "update_page"),
-    [
-        ("benchmarks.md", "results.json", markdown.update_page),
-        ("benchmarks.md", "overload.json", overload.update_page),
-        ("benchmarks.md", "polling.json", polling.update_page),
-        ("benchmarks.md", "progress.json", progress.update_page),
-        ("operations/scaling.md", "scaling.json", tables.update_page),
-    ],
+    "row", list({row.label: row for row in ROWS}.values()), ids=lambda row: row.name
 )
-def test_page_matches_the_saved_results(
-    page: str, data: str, update_page: Callable[[Path, BenchmarkResults], None], tmp_path: Path
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_interface_row_reaches_the_server_in_every_operation(
+    row: Row, library: str, interface_server: LockServer
 ) -> None:
-    copy = Path(shutil.copy(ROOT / "docs" / page, tmp_path))
-    update_page(copy, BenchmarkResults.load(ROOT / "docs/benchmarks" / data))
-    assert copy.read_bytes() == (ROOT / "docs" / page).read_bytes()
+    if row.name == "command-1" and library == "peer" and not shutil.which("flock"):
+        pytest.skip("flock is not installed")
+    url = interface_server.url
+    # Both libraries release a lock with a script.
+    commands = ("evalsha", "eval", "get") if "cached" in row.name else ("evalsha", "eval")
+    before = count_commands(url, *commands)
+    timing = row.measure(Trial(url, library, min(row.concurrency, 3), window_s=0.02))
+    assert timing.operations > 0
+    assert timing.cpu_s > 0
+    if (row.name, library) != ("command-1", "peer"):
+        assert count_commands(url, *commands) - before > timing.operations
+
+
+def test_interface_request_that_fails_ends_the_measurement(interface_server: LockServer) -> None:
+    trial = Trial(interface_server.url, "aiodlock", concurrency=1, window_s=0)
+    with pytest.raises(RuntimeError, match="422"):
+        time_service(lambda client: make_order(client)._replace(body=b"{}"), trial)
+
+
+def test_interface_table_shows_the_median_of_the_ratios(tmp_path: Path) -> None:
+    """The ratio of the medians would be 1.5."""
+    runs = [
+        RunResult("lock-100", library, number, {"operations_per_s": rate})
+        for library, rates in (("aiodlock", (100, 300, 800)), ("peer", (50, 400, 200)))
+        for number, rate in enumerate(rates, 1)
+    ]
+    saved = BenchmarkResults.load(ROOT / "docs/benchmarks/results.json")
+    page = Path(shutil.copy(ROOT / "docs/benchmarks.md", tmp_path))
+    interface_tables.update_page(page, dataclasses.replace(saved, runs=runs))
+    assert "| `async with` |  | 2.00 |  | 300 |" in page.read_text("utf-8")
+
+
+def test_interfaces_measure_another_checkout_in_every_process(tmp_path: Path) -> None:
+    package = shutil.copytree(ROOT / "aiodlock", tmp_path / "aiodlock")
+    imports = tmp_path / "imports"
+    with (package / "__init__.py").open("a") as file:
+        file.write(
+            f"\nimport sys\nwith open({str(imports)!r}, 'a') as f: print(sys.orig_argv, file=f)\n"
+        )
+    out = tmp_path / "results.json"
+    options = ["--rounds=2", "--window=0", f"--checkout={tmp_path}", f"--out={out}"]
+    command = [sys.executable, "-m", "benchmarks.interfaces", *options]
+    subprocess.run([*command, "--rows", "latency-lock-1", "script"], cwd=ROOT, check=True)
+    assert "'benchmarks.interfaces'" in imports.read_text()
+    assert "'-c'" in imports.read_text()
+    results = BenchmarkResults.load(out)
+    delayed = [run for run in results.runs if run.scenario == "latency-lock-1"]
+    assert [run.client for run in delayed] == ["aiodlock", "peer", "peer", "aiodlock"]
+    # The relay delays both requests of a cycle. A slow machine can only lower the rate.
+    assert all(run.metrics["operations_per_s"] <= 500 for run in delayed)
 
 
 def test_chart_is_reproducible_and_has_a_dark_theme(tmp_path: Path) -> None:

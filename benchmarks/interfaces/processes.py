@@ -1,0 +1,55 @@
+"""Start Python processes that import the measured checkout of aiodlock."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+import aiodlock
+
+from ..harness.environment import ROOT
+
+PYTHON: Final = (sys.executable, "-P")
+"""With `-P`, a package in the working directory cannot hide the measured one."""
+_PACKAGE: Final = Path(aiodlock.__file__).parent
+CHECKOUT: Final = _PACKAGE.resolve().parent
+"""The checkout that this process measures."""
+
+
+def make_environment(import_path: Path = _PACKAGE.parent) -> dict[str, str]:
+    """Return the variables for a process that imports aiodlock from `import_path`."""
+    variables = {**os.environ, "PYTHONPATH": f"{import_path}{os.pathsep}{ROOT}"}
+    variables.pop("PYTHONDONTWRITEBYTECODE", None)  # An installed package has cached bytecode.
+    return variables
+
+
+@contextmanager
+def start_listener(module: str, *arguments: str) -> Iterator[int]:
+    """Run a module of this package, and yield the port that it prints."""
+    command = [*PYTHON, "-m", f"{__package__}.{module}", *arguments]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=make_environment()) as process:
+        assert process.stdout is not None
+        try:
+            port = process.stdout.readline()
+            if not port:
+                raise RuntimeError(f"The {module} process exited before it listened")
+            yield int(port)
+        finally:
+            process.kill()
+
+
+def run_on_checkout(checkout: Path, arguments: Sequence[str]) -> int:
+    """Run these benchmarks on the aiodlock of another checkout, and return the exit code."""
+    with tempfile.TemporaryDirectory() as name:
+        # Link only the package, because the checkout has its own `benchmarks` and `tests`.
+        directory = Path(name)
+        (directory / "aiodlock").symlink_to(checkout.resolve() / "aiodlock")
+        variables = make_environment(directory)
+        variables["PYTHONPYCACHEPREFIX"] = str(directory / "bytecode")  # It may be read-only.
+        return subprocess.call([*PYTHON, "-m", "benchmarks.interfaces", *arguments], env=variables)
