@@ -26,12 +26,12 @@ from ._core.events import (
     Observer,
     Outcome,
 )
+from ._core.holding.lease import Lease
+from ._core.holding.state import LeaseState
 from ._core.inspection import Holder, LockInfo, LockListing, Vote
-from ._core.lease import Lease
+from ._core.interface.tokens import Access
 from ._core.lock import AcquireContextManager, Lock
 from ._core.options import UNSET, Backoff, LockOptions, Unset
-from ._core.state import LeaseState
-from ._core.tokens import Access
 from ._recipes.election import Election
 from ._recipes.multi_lock import MultiLease, MultiLock
 from ._recipes.partition.partitioner import Partitioner

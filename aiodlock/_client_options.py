@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING, TypedDict
 
-from ._core.credentials import Password
 from ._core.events import Observer
+from ._core.interface.credentials import Password
 
 if TYPE_CHECKING:
     from redis.credentials import CredentialProvider

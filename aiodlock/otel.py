@@ -19,7 +19,8 @@ except ModuleNotFoundError:
 from opentelemetry.metrics import CallbackOptions, Histogram, Meter, MeterProvider, Observation
 from opentelemetry.trace import Span, StatusCode, TracerProvider
 
-from ._core import clock
+from ._core.base import clock
+from ._core.base.validation import describe_value
 from ._core.errors import LOST_REASON_MESSAGES
 from ._core.events import (
     AcquiredEvent,
@@ -29,7 +30,6 @@ from ._core.events import (
     NotAcquiredEvent,
     Observer,
 )
-from ._core.validation import describe_value
 
 __all__ = ["OtelObserver"]
 

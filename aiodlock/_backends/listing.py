@@ -6,7 +6,7 @@ import fnmatch
 import re
 from collections.abc import Iterable, Mapping
 
-from .._core.records import NameListing
+from .._core.interface.records import NameListing
 
 
 def get_literal_prefix(pattern: str) -> str:

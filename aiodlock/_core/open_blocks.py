@@ -14,7 +14,7 @@ import types
 import weakref
 from typing import Final, Generic, TypeAlias, TypeVar
 
-from .tasks import (
+from .base.tasks import (
     can_await_during_exit,
     describe_current_owner,
     get_current_owner,

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from .._core.backend import Acquisition, TicketAcquisition
-from .._core.policy import LockPolicy
-from .._core.tokens import HandOverTicket
+from .._core.acquiring.policy import LockPolicy
+from .._core.interface.backend import Acquisition, TicketAcquisition
+from .._core.interface.tokens import HandOverTicket
 
 
 class AdoptionPolicy(LockPolicy):

@@ -18,8 +18,8 @@ from unittest import mock
 
 import anyio.to_thread
 
-from aiodlock._core import clock
-from aiodlock._core.tasks import get_running_loop_or_none
+from aiodlock._core.base import clock
+from aiodlock._core.base.tasks import get_running_loop_or_none
 
 # Advance the clock by at least this much in each iteration of the event loop. Otherwise, code that
 # polls with `sleep(0)` would keep the clock from advancing and never reach its deadline.

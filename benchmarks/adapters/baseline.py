@@ -10,8 +10,8 @@ import hiredis
 
 from aiodlock._backends.redis.connection.protocol import LuaScript
 from aiodlock._backends.redis.keys import build_channel_prefix, build_keys
-from aiodlock._core.clock import compute_waiter_ttl
-from aiodlock._core.tokens import format_owner_token, generate_client_id
+from aiodlock._core.base.clock import compute_waiter_ttl
+from aiodlock._core.interface.tokens import format_owner_token, generate_client_id
 
 from .aiodlock import PREFIX
 from .base import BaseAdapter, LockHandle, WorkerConfig

@@ -34,7 +34,7 @@ class DeliberateBug(NamedTuple):
 
 
 NEVER_EXTENDS = SourceMutation(
-    "aiodlock/_core/watchdog.py",
+    "aiodlock/_core/holding/watchdog.py",
     "if not (controller.options.auto_extend and controller.should_keep_extending()):",
     "if True:",
 )
@@ -48,7 +48,7 @@ BUGS = {
     },
     "a holder is cancelled 0.15 s late": DeliberateBug(
         SourceMutation(
-            "aiodlock/_core/controller.py",
+            "aiodlock/_core/holding/controller.py",
             "scope.cancel(None if",
             "self.loop.call_later(0.15, scope.cancel, None if",
         ),
@@ -58,7 +58,7 @@ BUGS = {
     ),
     "a waiter stops polling after a failed request": DeliberateBug(
         SourceMutation(
-            "aiodlock/_core/acquire.py",
+            "aiodlock/_core/acquiring/acquire.py",
             "return min(max_delay, compute_delay(_ERROR_BACKOFF, failures - 1))",
             "return 3600",
         ),
@@ -98,7 +98,7 @@ BUGS = {
     ),
     "a former holder is cancelled only once": DeliberateBug(
         SourceMutation(
-            "aiodlock/_core/scope.py",
+            "aiodlock/_core/holding/scope.py",
             "        self.cancel()\n        if number <",
             "        if number <",
         ),

@@ -298,7 +298,8 @@ async def test_lost_lease_is_never_held_again_under_stress(
 SCRIPT_START = """
 import asyncio, logging, os, threading, time
 from aiodlock import LockClient
-from aiodlock._core import background_loop, stall
+from aiodlock._core.base import background_loop
+from aiodlock._core.holding import stall
 logging.disable()
 url = os.environ["URL"]
 """

@@ -17,7 +17,7 @@ INVARIANTS = re.findall(r"\| (`[^|]+`) \| `(test_\w+)` \|$", GUIDE, re.MULTILINE
 def list_functions() -> set[str]:
     """Return each function as "module.function", and each method as "Class.method"."""
     names = set()
-    for path in (*PACKAGE.glob("_core/*.py"), *PACKAGE.glob("_backends/redis/*.py")):
+    for path in (*PACKAGE.glob("_core/**/*.py"), *PACKAGE.glob("_backends/redis/*.py")):
         module = ast.parse(path.read_text("utf-8"))
         classes = [(node.name, node.body) for node in module.body if isinstance(node, ast.ClassDef)]
         for owner, body in [(path.stem, module.body), *classes]:

@@ -33,21 +33,24 @@ CONTROL_TEST = "core/test_watchdog.py::test_deadline_never_moves_backwards"
 CONTROL_SNIPPET = "max(self._confirmed_deadline, deadline)"
 CONTROL_CASES = {
     MutationCase(
-        SourceMutation("aiodlock/_core/state.py", CONTROL_SNIPPET, "deadline"), CONTROL_TEST
+        SourceMutation("aiodlock/_core/holding/state.py", CONTROL_SNIPPET, "deadline"), CONTROL_TEST
     ): "AssertionError",
     MutationCase(
-        SourceMutation("aiodlock/_core/state.py", CONTROL_SNIPPET, f"({CONTROL_SNIPPET})"),
+        SourceMutation("aiodlock/_core/holding/state.py", CONTROL_SNIPPET, f"({CONTROL_SNIPPET})"),
         CONTROL_TEST,
     ): "",
     MutationCase(
-        SourceMutation("aiodlock/_core/state.py", "text that is not in the file", ""), CONTROL_TEST
+        SourceMutation("aiodlock/_core/holding/state.py", "text that is not in the file", ""),
+        CONTROL_TEST,
     ): "must occur exactly once",
     MutationCase(
-        SourceMutation("aiodlock/_core/state.py", CONTROL_SNIPPET, "self.missing_attribute"),
+        SourceMutation(
+            "aiodlock/_core/holding/state.py", CONTROL_SNIPPET, "self.missing_attribute"
+        ),
         CONTROL_TEST,
     ): "missing_attribute",
     MutationCase(
-        SourceMutation("aiodlock/_core/state.py", CONTROL_SNIPPET, "deadline"),
+        SourceMutation("aiodlock/_core/holding/state.py", CONTROL_SNIPPET, "deadline"),
         f"{CONTROL_TEST}_missing",
     ): "no such test",
 }

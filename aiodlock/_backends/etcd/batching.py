@@ -9,8 +9,8 @@ import asyncio
 import contextlib
 from typing import Final
 
+from ..._core.base.tasks import create_shared_task
 from ..._core.errors import LockError, TransientError
-from ..._core.tasks import create_shared_task
 from .connection import EtcdGateway, Json
 
 _MAX_BATCH_SIZE: Final = 128  # The default of etcd's --max-txn-ops.

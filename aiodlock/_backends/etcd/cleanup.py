@@ -16,9 +16,9 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from ..._core import clock
+from ..._core.base import clock
+from ..._core.base.tasks import cancel_and_wait, create_shared_task
 from ..._core.errors import LockError, TransientError
-from ..._core.tasks import cancel_and_wait, create_shared_task
 
 _MIN_RETRY_DELAY_S: Final = 0.05
 _MAX_RETRY_DELAY_S: Final = 2.0

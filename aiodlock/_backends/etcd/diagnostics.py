@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from ..._core.errors import PermissionDeniedError, TransientError
-from ..._core.records import Diagnosis, DiagnosticResult
+from ..._core.interface.records import Diagnosis, DiagnosticResult
 from ..resolver import ServerAddress, probe_servers
 from .connection import GATEWAY_HINT, OUT_OF_RANGE, EtcdGateway, get_revision
 from .keys import build_prefix_range

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 from urllib.parse import unquote
 
-from ..._core.records import HolderRecord, LockSnapshot, WaiterRecord
-from ..._core.tokens import parse_lock_value
+from ..._core.interface.records import HolderRecord, LockSnapshot, WaiterRecord
+from ..._core.interface.tokens import parse_lock_value
 from .connection import EtcdGateway, Json
 from .keys import (
     OLDEST_FIRST,

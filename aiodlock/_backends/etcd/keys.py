@@ -12,7 +12,7 @@ import time
 from base64 import b64decode, b64encode
 from typing import Final, NamedTuple
 
-from ..._core import tokens
+from ..._core.interface import tokens
 from .connection import Json
 
 OLDEST_FIRST: Final = {"sort_target": "CREATE", "sort_order": "ASCEND"}

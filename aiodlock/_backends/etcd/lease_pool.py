@@ -23,7 +23,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
-from ..._core import clock
+from ..._core.base import clock
 from ..._core.errors import LockError, TransientError
 from .connection import NOT_FOUND, EtcdGateway
 

@@ -11,8 +11,8 @@ import asyncio
 import copy
 from collections.abc import Awaitable, Callable
 
+from ..._core.base.tasks import cancel_and_wait, create_shared_task
 from ..._core.errors import PermissionDeniedError, TransientError
-from ..._core.tasks import cancel_and_wait, create_shared_task
 from ..urls import ParsedUrl
 
 

@@ -17,9 +17,9 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
+from ..._core.acquiring.wait_status import PollingWarning
+from ..._core.base.tasks import cancel_and_wait, create_shared_task
 from ..._core.errors import LockError, TransientError
-from ..._core.tasks import cancel_and_wait, create_shared_task
-from ..._core.wait_status import PollingWarning
 from .connection import EtcdGateway, Json, get_revision, parse_response
 from .contender import EtcdContender
 from .keys import LockEntry, build_prefix_range

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ..._core.backend import Backend, BackendFactory
-from ..._core.credentials import Credentials
+from ..._core.interface.backend import Backend, BackendFactory
+from ..._core.interface.credentials import Credentials
 
 try:
     from .backend import PostgresBackend

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..._core import clock
+from ..._core.base import clock
 from ..pacing import ResultPacer
 from .commands import RESULT_FOUND, RESULT_OMITTED, Download, GetResultOrAcquireCall
 from .connection.executor import ScriptExecutor

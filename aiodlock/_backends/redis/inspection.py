@@ -12,9 +12,15 @@ from typing import Any, Final
 
 from redis.exceptions import ResponseError
 
-from ..._core import tokens
 from ..._core.errors import NoMajorityError, TransientError
-from ..._core.records import HolderRecord, LockSnapshot, NameListing, ResultRecord, WaiterRecord
+from ..._core.interface import tokens
+from ..._core.interface.records import (
+    HolderRecord,
+    LockSnapshot,
+    NameListing,
+    ResultRecord,
+    WaiterRecord,
+)
 from ..listing import build_name_listing, filter_names, get_literal_prefix
 from .connection.protocol import (
     ConnectionSource,

@@ -17,8 +17,9 @@ import re
 import time
 from typing import Any, Final, NamedTuple
 
-from ..._core import clock, tokens
-from ..._core.records import HolderRecord, LockSnapshot, WaiterRecord
+from ..._core.base import clock
+from ..._core.interface import tokens
+from ..._core.interface.records import HolderRecord, LockSnapshot, WaiterRecord
 from . import protocol
 from .connection import ZooKeeperSession
 from .protocol import ReplyReader, ZooKeeperConnection

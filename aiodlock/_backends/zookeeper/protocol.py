@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple, cast
 
-from ..._core import clock
+from ..._core.base import clock
 from ..._core.errors import TransientError
 
 # Opcodes.

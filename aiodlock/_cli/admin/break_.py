@@ -21,9 +21,9 @@ from aiodlock._cli.admin.queries import AdminClient, fetch_full_report, open_adm
 from aiodlock._cli.errors import UsageError
 from aiodlock._cli.options import add_common_options
 from aiodlock._cli.terminal import format_name_for_display
+from aiodlock._core.base.validation import LiteralName
+from aiodlock._core.interface.records import GraceStatus, HolderRecord, ResultRecord
 from aiodlock._core.lock import get_inspector
-from aiodlock._core.records import GraceStatus, HolderRecord, ResultRecord
-from aiodlock._core.validation import LiteralName
 
 _EXIT_DECLINED: Final = 1
 _EXIT_NOT_HELD: Final = 3

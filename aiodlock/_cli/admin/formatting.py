@@ -11,10 +11,10 @@ from typing import Any, Final, TypedDict
 
 from aiodlock._cli.errors import CommandError, ExitCode, UsageError
 from aiodlock._cli.terminal import escape_control_chars, format_duration, format_table
-from aiodlock._core import tokens
-from aiodlock._core.records import GraceStatus, HolderRecord, LockSnapshot
-from aiodlock._core.tokens import Access, is_ticket
-from aiodlock._core.validation import validate_name, validate_plain_key
+from aiodlock._core.base.validation import validate_name, validate_plain_key
+from aiodlock._core.interface import tokens
+from aiodlock._core.interface.records import GraceStatus, HolderRecord, LockSnapshot
+from aiodlock._core.interface.tokens import Access, is_ticket
 from aiodlock._recipes.partition.group import compute_quota, is_member, list_members_by_age
 
 LOCK_TABLE_HEADER: Final = (

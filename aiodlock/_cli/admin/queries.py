@@ -28,7 +28,7 @@ from aiodlock._cli.options import (
 from aiodlock._client import get_factory
 from aiodlock._core.errors import NoMajorityError, TransientError
 from aiodlock._core.inspection import MAX_LIST_LIMIT, read_in_batches
-from aiodlock._core.records import GraceStatus
+from aiodlock._core.interface.records import GraceStatus
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,7 +30,7 @@ from aiodlock._cli.options import (
     require_prefix,
 )
 from aiodlock._cli.terminal import format_duration, format_name_for_display
-from aiodlock._core.wait_status import OUTAGE_LOG_DELAY_S
+from aiodlock._core.acquiring.wait_status import OUTAGE_LOG_DELAY_S
 
 _MAX_OUTAGE_S: Final = 30.0
 """How long `wait` keeps retrying an unreachable server. This covers a typical failover."""

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from importlib import resources
 from typing import Final
 
-from aiodlock._core.records import DiagnosticResult
+from aiodlock._core.interface.records import DiagnosticResult
 
 
 class Severity(enum.StrEnum):

@@ -15,11 +15,11 @@ from aiodlock._cli import options
 from aiodlock._cli.errors import ExitCode, UsageError
 from aiodlock._cli.terminal import supports_color
 from aiodlock._client import get_factory
-from aiodlock._core import clock
-from aiodlock._core.clock import MIN_TTL_S
+from aiodlock._core.base import clock
+from aiodlock._core.base.clock import MIN_TTL_S
+from aiodlock._core.base.validation import validate_prefix
 from aiodlock._core.errors import TransientError
-from aiodlock._core.records import Diagnosis, DiagnosticResult
-from aiodlock._core.validation import validate_prefix
+from aiodlock._core.interface.records import Diagnosis, DiagnosticResult
 
 # These modules are imported inside the functions that use them, so that other commands do not spend
 # time loading the `diagnostics.toml` files.

@@ -12,10 +12,10 @@ import types
 from collections.abc import Callable, Collection
 from typing import Self
 
+from ..._core.base.tasks import can_await_during_exit, wait_shielded
+from ..._core.base.validation import validate_ttl
 from ..._core.errors import try_add_note
-from ..._core.scope import LeaseScope
-from ..._core.tasks import can_await_during_exit, wait_shielded
-from ..._core.validation import validate_ttl
+from ..._core.holding.scope import LeaseScope
 from ..signatures import adapt_to_take_lease, validate_async_function
 from ..work import validate_retry
 from .group import PartitionGroup

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from ...._core import clock
+from ...._core.base import clock
 
 
 class ServerIdentity:

@@ -13,8 +13,8 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Final
 
+from ...._core.base.tasks import create_shared_task
 from ...._core.errors import TransientError
-from ...._core.tasks import create_shared_task
 from .multiplexer import Multiplexer
 from .protocol import CLIENT_ERRORS
 

@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable
 from contextvars import Context
 from typing import Final, NamedTuple
 
+from ...._core.base.tasks import cancel_and_wait, create_shared_task
 from ...._core.errors import LockError, TransientError
-from ...._core.tasks import cancel_and_wait, create_shared_task
 from ..keys import LockKeys
 from .protocol import LuaScript, ScriptCall, SimpleScriptCall
 

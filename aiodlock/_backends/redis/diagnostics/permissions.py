@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from redis.exceptions import MovedError, RedisError
 
-from ...._core import tokens
 from ...._core.errors import PermissionDeniedError
+from ...._core.interface import tokens
 from ..connection.protocol import (
     LuaScript,
     compute_sha1,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import combinations
 
-from ...._core.records import DiagnosticResult
+from ...._core.interface.records import DiagnosticResult
 from .checks import MAX_CLOCK_OFFSET_S
 from .facts import ServerFacts
 

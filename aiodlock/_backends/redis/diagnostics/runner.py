@@ -8,7 +8,7 @@ from contextlib import aclosing
 from typing import Any
 
 from ...._core.errors import TransientError
-from ...._core.records import Diagnosis
+from ...._core.interface.records import Diagnosis
 from ...connecting import resolve_connect_timeout
 from ...diagnostics import DiagnosticsConfig
 from ...urls import Endpoint

@@ -1,0 +1,1 @@
+"""Renewing, losing and releasing a lease."""

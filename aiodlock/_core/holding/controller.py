@@ -1,0 +1,724 @@
+"""LeaseController, which tracks one lease, reports its loss and releases it.
+
+A lease ends when it expires, the server refuses to extend it, the user releases it, or the client
+closes. Whichever happens first decides whether the final state is "lost" or "released". There is
+one exception: "released" can change to "lost" if the server replies that the lease was already
+gone. However a loss is found, `_report_loss` logs it and emits its event.
+
+`ClientRuntime` keeps a controller until there is nothing left to remove from the server. The user's
+`Lease` refers to the controller, and the controller refers to a `LeaseScope` for each open `async
+with` block. None of these objects holds a strong reference to a task. An abandoned task can
+therefore be garbage-collected, and Python then exits its `async with` blocks.
+
+The following methods end a lease. "Thread" says whether the method must be called in the event
+loop's thread or can be called in any thread.
+
+    Method                 Trigger                             Thread  Request sent
+    ---------------------  ----------------------------------  ------  ----------------------------
+    release                Lease.release()                     loop    Release; raises any error
+    release_on_exit        The `async with` block ends         loop    Release; returns any error
+    release_in_background  Client closes, or entry is refused  loop    Release; logs any error
+    schedule_release       The block's coroutine is destroyed  any     Release, if the loop runs
+    on_garbage_collected   The Lease is collected while held   any     None; the lock expires
+    abandon                Client closed, or the loop stopped  any     None; the lock expires
+    abandon_without_loop   Fork, or the loop is gone           any     None; the lock is untouched
+
+`end_with` also ends a lease. It sends the caller's request instead of a release. If a release fails
+or is cancelled, `Cleanup` repeats it in the background.
+
+All other methods that change state run in the client's event loop, so no other task can interrupt
+them between two awaits. With the `max_stall` option, however, a background thread can also extend
+the lease and update its deadline (see `stall.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import math
+import sys
+import weakref
+from collections.abc import Awaitable, Callable
+from datetime import datetime
+from typing import Final, Protocol
+
+from ..base import clock
+from ..base.logs import logger
+from ..base.tasks import (
+    CLEANUP_TIMEOUT_S,
+    BackgroundTasks,
+    get_running_loop_or_none,
+    get_with_keyword,
+    wait_shielded,
+)
+from ..errors import (
+    LeaseLostError,
+    LockError,
+    LostReason,
+    PermissionDeniedError,
+    TransientError,
+    describe_loss,
+    make_lease_lost_error,
+    try_add_note,
+)
+from ..events import AcquisitionTracker
+from ..interface import tokens
+from ..interface.backend import (
+    Acquisition,
+    Backend,
+    BackendFactory,
+    Granted,
+    NotOwned,
+    ReleaseResult,
+)
+from ..interface.request_errors import RetryErrors, translate_errors
+from ..interface.tokens import Access
+from ..options import ResolvedOptions
+from .cleanup import Cleanup
+from .next_waiter_hint import NextWaiterHint
+from .overlap import proves_overlap
+from .scope import LeaseScope
+from .state import ExtendRequest, LeaseState, LeaseStateMachine
+
+# Before Python 3.13, an `asyncio.TaskGroup` leaves `Task.cancelling()` raised if a child fails
+# while the group is exiting. That cannot be told apart from a real cancellation.
+_TASK_GROUP_LEAKS_CANCELLATION: Final = sys.version_info < (3, 13)
+_ALREADY_CANCELLED: Final = (
+    "The task under lock %r already counts as cancelled, so its block may raise CancelledError "
+    "instead of LeaseLostError. If nothing cancelled it, the likely cause is an earlier error in "
+    "an asyncio.TaskGroup: run the group in its own task, or use Python 3.13 or later"
+)
+_UNCONFIRMED: Final = (
+    "The release of lock %r is unconfirmed: the request had to be repeated, and then found the "
+    "lease gone. Either the first request released the lock, or the lease was lost while in use"
+)
+
+
+class GuardForController(Protocol):
+    """The part of `StallGuard` that a controller uses."""
+
+    def add(self, controller: LeaseController, deadline: float) -> LeaseStateMachine:
+        """Register a lease with the stall guard, and return the lease's state machine.
+
+        The stall guard extends registered leases while the event loop is blocked.
+        """
+
+    def discard(self, controller: LeaseController) -> None:
+        """Unregister a lease that was registered with `add()`. This method is thread-safe."""
+
+
+class RuntimeForController(Protocol):
+    """The part of `ClientRuntime` that a controller uses."""
+
+    backend: Backend
+    factory: BackendFactory
+    background: BackgroundTasks
+    next_waiter_hint: NextWaiterHint
+    loop: asyncio.AbstractEventLoop
+    is_closing: bool
+
+    def get_cleanup(self, name: str) -> Cleanup:
+        """Return the `Cleanup` that sends a lock's background releases."""
+
+    def stop_extending(self, controller: LeaseController) -> asyncio.Task[None] | None:
+        """Stop extending a lease.
+
+        If the watchdog has no other leases to extend, cancel its task and return that task.
+        """
+
+    def unregister(self, controller: LeaseController) -> None:
+        """Stop tracking a lease that needs no further cleanup."""
+
+
+class LeaseController:
+    """Manages one lease, from its acquisition until it is released or lost."""
+
+    was_reported_as_long = False
+    _was_reported_as_unconfirmed = False
+    _is_repeat_expected = False  # Whether a cancellation has discarded the reply to a release.
+
+    def __init__(
+        self,
+        runtime: RuntimeForController,
+        acquisition: Acquisition,
+        options: ResolvedOptions,
+        granted: Granted,
+        tracker: AcquisitionTracker | None = None,
+        stall_guard: GuardForController | None = None,
+    ) -> None:
+        self.runtime = runtime
+        self.acquisition = acquisition
+        self.name = acquisition.name
+        self.token = acquisition.token  # The owner token.
+        self.value = granted.value
+        self.options = options
+        self.fencing_token = granted.fencing_token
+        self.loop = runtime.loop
+        self.acquired_at = clock.now()
+
+        self.scopes: tuple[LeaseScope, ...] = ()  # The active `async with` blocks, innermost last.
+        self.cancel_on_loss = options.on_lost == "cancel"
+        self.is_finished = False  # Whether the lease has ended and needs no further cleanup.
+        self.is_release_confirmed = False  # Whether the server reported removing the lease.
+        self.extension_errors: RetryErrors[Exception] = RetryErrors()  # Since the last renewal.
+        # Whether a release has started. `state` cannot show this, because a lost lease stays lost.
+        self._release_started = False
+        self._released_at = math.inf  # When the first release started.
+        self._release_calls = 0  # The calls to `_release` that are in progress.
+        self._lost_at = math.inf  # Not set when the client closes, because extensions continue.
+        self._scopes_exited: asyncio.Event | None = None
+        self._ended: asyncio.Event | None = None
+
+        # These attributes change how the lease is released.
+        self._cooldown_until: float | None = None
+        if options.min_hold is not None:
+            # Measure `min_hold` from now. If it were measured from when the request was sent,
+            # a slow response would use up part of it.
+            self._cooldown_until = self.acquired_at + options.min_hold
+        # If set, this function is called instead of `Backend.release`.
+        self.release_override: Callable[..., Awaitable[ReleaseResult]] | None = None
+
+        # The controller only stores these attributes, for other modules.
+        task = asyncio.current_task(self.loop)
+        self.acquiring_task_ref = None if task is None else weakref.ref(task)
+        self.has_waited = False  # Whether the acquisition was repeated or delayed.
+        self.reentrant_lease_ref: weakref.ref[object] | None = None  # None unless reentrant.
+        self.acquiring_thread: object = None  # The blocking `Caller` that acquired the lease.
+        self.scheduled_at: datetime | None = None  # The scheduled time of a cron job's run.
+
+        self._stall_guard: GuardForController | None = None
+        if stall_guard is not None and options.auto_extend:
+            self._stall_guard = stall_guard
+            self._machine = stall_guard.add(self, granted.deadline)
+        else:
+            self._machine = LeaseStateMachine(
+                granted.deadline, options.auto_extend, options.max_hold
+            )
+        if tracker is not None:
+            self._machine.tracker = tracker
+            tracker.on_acquired(
+                granted.fencing_token, self._machine.remaining, is_long_lived=options.is_long_lived
+            )
+
+    @property
+    def access(self) -> Access | None:
+        """The access mode of a read lock, write lock or semaphore. None for an ordinary lock."""
+        if self.acquisition.is_downgraded:
+            return "read"
+        return tokens.parse_access_mode(self.token)
+
+    @property
+    def log_fields(self) -> dict[str, object]:
+        """The extra attributes of log records about this lease."""
+        return {
+            "lock_name": self.name,
+            "lock_holder": tokens.parse_holder(self.token),
+            "lock_fencing_token": self.fencing_token,
+        }
+
+    # State and deadline
+
+    @property
+    def state(self) -> LeaseState:
+        """The current state. An expired lease is "lost" even if `mark_lost` has not run yet."""
+        machine = self._machine
+        if machine.is_active and machine.remaining <= 0:
+            return "lost"
+        return machine.state
+
+    @property
+    def is_active(self) -> bool:
+        """True until the lease is marked as lost or released, even if the deadline has passed."""
+        return self._machine.is_active
+
+    @property
+    def lost_reason(self) -> LostReason | None:
+        """Why the lease was marked as lost, or None if it was not."""
+        return self._machine.reason
+
+    @property
+    def remaining(self) -> float:
+        """Seconds until the deadline; negative once it has passed."""
+        return self._machine.remaining
+
+    @property
+    def deadline(self) -> float:
+        """The time on the local clock until which the lease is valid."""
+        return self._machine.deadline
+
+    @property
+    def protected_until(self) -> float:
+        """The deadline, or the time of an earlier loss. Closing the client does not count."""
+        return min(self.deadline, self._lost_at)
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lease is still valid according to the local clock."""
+        return self._machine.is_active and self._machine.remaining > 0
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether the lease is held, or still protects a block although its client is closing."""
+        return self.is_held or self._outlasts_client()
+
+    @property
+    def max_hold_reached(self) -> bool:
+        """Whether the lease has been extended as far as `max_hold` allows."""
+        return self._machine.max_hold_reached
+
+    @property
+    def is_held_without_planned_end(self) -> bool:
+        """Whether the lease is held, and its own options do not make it expire.
+
+        The client's `max_hold` does not count, because it only guards against hangs.
+        """
+        return self.options.auto_extend and not self.options.has_own_max_hold and self.is_held
+
+    def should_keep_extending(self) -> bool:
+        """Return whether the watchdog should keep extending the lease.
+
+        If the client is closed while an `async with` block is still using the lease, the watchdog
+        keeps extending the lease while the block finishes.
+        """
+        machine = self._machine
+        if self.is_finished or self._release_started:
+            return False
+        if machine.max_hold_reached or machine.is_rejected:
+            return False
+        return machine.is_active or self._outlasts_client()
+
+    def _outlasts_client(self) -> bool:
+        machine = self._machine
+        if self.is_finished or self._release_started or machine.is_rejected:
+            return False
+        return machine.reason is LostReason.CLOSED and machine.remaining > 0 and bool(self.scopes)
+
+    def check(self, min_left: float = 0.0) -> None:
+        """Implement `Lease.check`."""
+        if not self._machine.is_active:
+            raise self.make_ended_error()
+        remaining = self._machine.remaining
+        if remaining <= 0:
+            reason = self._machine.classify_expiry()
+            # Only the event loop's thread may change the state.
+            if get_running_loop_or_none() is self.loop:
+                self.mark_lost(reason)
+            raise self.make_lost_error(reason)
+        if remaining < min_left:
+            raise self.make_lost_error(LostReason.TOO_LITTLE_TIME)
+
+    def expire_if_overdue(self, *, cancel_scopes: bool = True) -> bool:
+        """Mark the lease as lost if its deadline has passed. Return whether it is still active."""
+        if self._machine.is_active and self._machine.remaining <= 0:
+            self.mark_lost(self._machine.classify_expiry(), cancel_scopes=cancel_scopes)
+        return self._machine.is_active
+
+    def begin_extension(self, ttl: float) -> ExtendRequest:
+        """Record that an extension is about to be sent, and return the request to send."""
+        # The server can forget a longer extension, so ask again for all the time that is left.
+        ttl = max(ttl, clock.compute_ttl(self.remaining))
+        request = self._machine.begin_extension(ttl)
+        if self.options.auto_extend and request.ttl_ms > clock.to_milliseconds(self.options.ttl):
+            # The server can forget a long extension, so renew even one that reaches `max_hold`.
+            return request._replace(is_last=False)
+        return request
+
+    def mark_at_risk(self) -> None:
+        """Record that an extension failed."""
+        self._machine.mark_at_risk()
+
+    def apply_extension(self, response: float | NotOwned, request: ExtendRequest) -> None:
+        """Update the lease from the server's response to an extension."""
+        if self._machine.is_active:
+            is_still_active = self.expire_if_overdue()
+            if not is_still_active:
+                return  # The response came after the deadline, and a lost lease must stay lost.
+        if isinstance(response, NotOwned):
+            self.mark_rejected(response)
+        else:
+            self.extension_errors.error = None
+            self._machine.complete_extension(response, is_last=request.is_last)
+
+    # Loss and release
+
+    def mark_lost(self, reason: LostReason, *, cancel_scopes: bool = True) -> None:
+        """Mark the lease as lost, cancel its `async with` blocks, and wake `wait_lost` callers."""
+        if reason is not LostReason.CLOSED:
+            self._lost_at = min(self._lost_at, clock.now())
+        was_active = self._machine.mark_lost(reason)
+        if not was_active:
+            return
+        self._report_loss(reason)
+        self._notify_lease_ended()
+        if reason is not LostReason.CLOSED:
+            self.runtime.stop_extending(self)
+        if cancel_scopes:
+            self.cancel_scopes()
+
+    def mark_rejected(self, response: NotOwned) -> None:
+        """Mark the lease as lost, because the server no longer has it."""
+        reason = self._machine.record_rejection_and_classify(response.value)
+        self.mark_lost(reason)
+
+    def cancel_scopes(self) -> None:
+        """Cancel the `async with` blocks that hold the lease, unless `on_lost` is "raise"."""
+        # A block that has started to release the lease is already exiting. Do not cancel it,
+        # because it could no longer convert the `CancelledError` into `LeaseLostError`.
+        if self.cancel_on_loss and not self._release_started:
+            self._warn_if_already_cancelled()
+            for scope in self.scopes:
+                # For a job or partitioner, `run_work` warns when it cancels the user's code again.
+                scope.cancel(None if self.options.is_job_or_partitioner else self.name)
+
+    async def wait_lost(self) -> LostReason | None:
+        """Implement `Lease.wait_lost`."""
+        if self._machine.is_active:
+            self.check_event_loop()
+            if self._ended is None:
+                self._ended = asyncio.Event()
+            await self._ended.wait()
+        return self._machine.reason
+
+    def mark_released(self) -> None:
+        """Mark the lease as released locally, so that it is never extended again."""
+        self._release_started = True
+        self.leave_stall_guard()
+        was_active = self._machine.mark_released()
+        if was_active:
+            self._released_at = clock.now()
+            self._notify_lease_ended()
+
+    def leave_stall_guard(self) -> None:
+        """Stop the `StallGuard`, if there is one, from extending this lease. Thread-safe."""
+        guard = self._stall_guard
+        if guard is not None:
+            guard.discard(self)
+            self._stall_guard = None
+
+    def set_cooldown(self, until: float) -> None:
+        """Keep the lock unavailable after its release, until `until` on the local clock."""
+        self._cooldown_until = until
+
+    async def release(self) -> bool:
+        """Implement `Lease.release`."""
+        if self.is_finished:
+            return False
+        self.check_event_loop()
+        self.expire_if_overdue(cancel_scopes=False)
+        message = f"Failed to release lock {self.name!r}, which may stay held until it expires"
+        with translate_errors(message, name=self.name, timeout=self.options.request_timeout):
+            released = await self._release()
+            return released.removed
+
+    async def end_with(self, request: Awaitable[NotOwned | None], failure_message: str) -> None:
+        """Await a request that ends the lease by handing it over or storing a `once()` result."""
+        self.mark_released()
+        self.runtime.stop_extending(self)
+        timeout = self.options.request_timeout
+        with translate_errors(failure_message, name=self.name, timeout=timeout):
+            try:
+                not_owned = await request
+            except asyncio.CancelledError:
+                self._is_repeat_expected = True
+                raise
+        if not_owned is not None:
+            self._mark_lost_before_release(not_owned.value)
+            raise self.make_lost_error()
+        self.is_finished = True
+        if self.acquisition.needs_release:
+            # An unanswered acquire request could arrive late. A release makes the server reject it.
+            # Do not wait for that, because a cancellation would cost the caller its ticket.
+            send = functools.partial(
+                self.runtime.backend.release, self.acquisition, timeout=timeout
+            )
+            self.runtime.get_cleanup(self.name).add(self.acquisition, send)
+        self.runtime.unregister(self)
+        if self._machine.tracker is not None:
+            self._machine.tracker.on_released()
+
+    async def release_on_exit(self) -> Exception | None:
+        """Release the lease when its `async with` block ends. Log and return any error."""
+        if self.is_finished:
+            return None
+        try:
+            if self.runtime.is_closing:
+                # All of the client's blocks are exiting at once, so limit the requests in flight.
+                await asyncio.shield(self.release_in_background())
+            else:
+                await self._release()
+        except (TransientError, LockError) as error:
+            # A note on the block's exception is not enough, because nobody prints a cancellation.
+            message = "Failed to release lock %r, which may stay held until it expires: %s"
+            logger.warning(message, self.name, error, extra=self.log_fields)
+            return error
+        return None
+
+    def release_in_background(self) -> asyncio.Future[ReleaseResult | None]:
+        """End the lease now, and leave the request to `Cleanup.add`. Return that call's future."""
+        self.expire_if_overdue(cancel_scopes=False)
+        self.mark_released()
+        self.runtime.stop_extending(self)
+        result = self._add_to_cleanup()
+        result.add_done_callback(lambda _: self._report_release(result.result()))
+        return result
+
+    def schedule_release(self) -> None:
+        """Schedule a release, because the coroutine that holds the lease is being destroyed.
+
+        Such a coroutine cannot await, so the release runs later in the event loop. The garbage
+        collector may call this method in any thread, in the middle of any other method.
+        """
+
+        def start_release() -> None:
+            if not self.is_finished:
+                self.release_in_background()
+
+        # A forked child process must not schedule a release on its parent's event loop. The child
+        # marks every lease that it inherits as finished, so this check covers that case too.
+        if self.is_finished:
+            return
+        if self.loop.is_running():
+            if self._machine.remaining > 0:
+                self.mark_released()
+            self.loop.call_soon_threadsafe(start_release)
+        else:
+            self.abandon()
+
+    def on_garbage_collected(self) -> None:
+        """Stop extending the lease after its `Lease` is garbage-collected. Thread-safe."""
+        was_held = self.is_held
+
+        def expire() -> None:
+            if not was_held:
+                self.expire_if_overdue(cancel_scopes=False)
+            self.runtime.stop_extending(self)
+            self.runtime.unregister(self)
+            was_active = self._machine.mark_lost(LostReason.EXPIRED)
+            # `Lease.__del__` has logged the warning, because this callback may never run.
+            if was_active and self._machine.tracker is not None:
+                self._machine.tracker.on_lost(LostReason.EXPIRED)
+
+        self.leave_stall_guard()
+        if not self.loop.is_closed():
+            self.loop.call_soon_threadsafe(expire)
+
+    def abandon(self) -> None:
+        """Mark the lease as lost, and leave it to expire on the server.
+
+        This is called when the lease can no longer be released, because its client is closing or
+        its event loop has stopped.
+        """
+        self.is_finished = True
+        self.mark_lost(LostReason.CLOSED, cancel_scopes=False)
+        self.runtime.stop_extending(self)
+        self.runtime.unregister(self)
+
+    def abandon_without_loop(self) -> None:
+        """Mark the lease as lost when its event loop cannot be used, for example after a fork."""
+        self.is_finished = True
+        self._machine.mark_lost(LostReason.CLOSED)
+
+    # Scopes
+
+    @property
+    def owner(self) -> object:
+        """The task or thread that runs the lease's innermost `async with` block, or None."""
+        return self.scopes[-1].owner if self.scopes else None
+
+    def enter_scope(self, scope: LeaseScope, *, reentrant: bool = False) -> None:
+        """Register an `async with` block. A nested block is allowed only if `reentrant` is true."""
+        self.check_event_loop()
+        is_active = self.expire_if_overdue()
+        if not is_active:
+            # The server may still have the lease, and a refused block has no exit to release it.
+            if not (self.scopes or self._release_started or self.is_finished):
+                self.release_in_background()
+            raise self.make_ended_error()
+        if self.scopes and not reentrant:
+            raise RuntimeError(
+                f"The lease on {self.name!r} is already in use by another "
+                f"`{get_with_keyword()}` block"
+            )
+        self.scopes = (*self.scopes, scope)
+
+    def exit_scope(self) -> None:
+        """Unregister the innermost `async with` block."""
+        self.scopes = self.scopes[:-1]
+        if self.scopes and self._machine.reason is not None:
+            self.cancel_scopes()  # An enclosing block may catch `LeaseLostError` and carry on.
+        if not self.scopes and self._scopes_exited is not None and not self.loop.is_closed():
+            self._scopes_exited.set()
+
+    async def wait_scopes_exited(self) -> None:
+        """Wait until every `async with` block that uses this lease has exited."""
+        if self.scopes:
+            if self._scopes_exited is None:
+                self._scopes_exited = asyncio.Event()
+            await self._scopes_exited.wait()
+
+    # Errors and events
+
+    def check_event_loop(self) -> None:
+        """Raise `RuntimeError` unless called from the lease's own event loop."""
+        if get_running_loop_or_none() is not self.loop:
+            raise RuntimeError(
+                f"The lease on {self.name!r} belongs to a different event loop. "
+                "Use the lease only in the loop that acquired it."
+            )
+
+    def make_lost_error(self, reason: LostReason | None = None) -> LeaseLostError:
+        """Build a `LeaseLostError` for `reason`, which defaults to the recorded reason."""
+        reason = reason or self._machine.reason
+        assert reason is not None
+        extension_error = self.extension_errors.error
+        return make_lease_lost_error(self.name, self.fencing_token, reason, extension_error)
+
+    def add_loss_note(self, error: BaseException) -> None:
+        """If the lease was lost, add a note about the loss to `error`, unless it says so itself."""
+        is_about_this_lease = (
+            isinstance(error, LeaseLostError)
+            and error.name == self.name
+            and error.fencing_token == self.fencing_token
+        )
+        if self._machine.reason is not None and not is_about_this_lease:
+            try_add_note(error, f"aiodlock: {self.make_lost_error()}")
+
+    def emit_job_failed(self, error: BaseException) -> None:
+        """If this lease is still active, emit a `job_failed` event for the job that holds it."""
+        if self._machine.is_active and self._machine.tracker is not None:
+            self._machine.tracker.on_job_failed(error, self.remaining)
+
+    def make_ended_error(self) -> RuntimeError | LeaseLostError:
+        """Build the error for using a lease that was released or lost."""
+        if self._machine.state == "released":
+            return RuntimeError(f"The lease on {self.name!r} was released")
+        return self.make_lost_error()
+
+    def _notify_lease_ended(self) -> None:
+        if self._ended is not None and not self.loop.is_closed():
+            self._ended.set()
+
+    def _report_loss(self, reason: LostReason) -> None:
+        """Emit the `lost` event and log the loss. Call this when the state changes to "lost"."""
+        if self._machine.tracker is not None:
+            self._machine.tracker.on_lost(reason)
+        level = logging.INFO if reason is LostReason.CLOSED else logging.WARNING
+        explanation = describe_loss(reason, self.extension_errors.error)
+        fields = {**self.log_fields, "lock_reason": reason.name}
+        logger.log(level, "Lost the lease on %r: %s", self.name, explanation, extra=fields)
+
+    def _warn_if_already_cancelled(self) -> None:
+        """Explain the bare `CancelledError` that a loss can cause after a failed `TaskGroup`."""
+        if not _TASK_GROUP_LEAKS_CANCELLATION:
+            return
+        # A cancellation is normal at shutdown, and a job runs the user's code in another task.
+        if self.lost_reason is LostReason.CLOSED or self.options.is_job_or_partitioner:
+            return
+        if self.scopes and self.scopes[0].is_already_cancelled:
+            logger.warning(_ALREADY_CANCELLED, self.name, extra=self.log_fields)
+
+    def _report_release(self, released: ReleaseResult | None) -> None:
+        """Report the outcome of a release. `released` is None if the server did not respond."""
+        # After its deadline, the lease may simply have expired while the request was in flight.
+        if released is not None and _was_lost_before_release(released) and self.remaining > 0:
+            self._mark_lost_before_release(released.value)
+            return
+        if not self.is_release_confirmed and self._machine.state == "released":
+            if self._release_calls:
+                return  # A concurrent call may still get the confirmation.
+            self._report_unconfirmed_release(released)
+        if self._machine.tracker is not None:
+            self._machine.tracker.on_released()
+
+    def _report_unconfirmed_release(self, released: ReleaseResult | None) -> None:
+        if self._was_reported_as_unconfirmed:
+            return
+        if released is not None:  # Otherwise, the failure has its own warning.
+            if self._is_repeat_expected or not released.was_retried:
+                return
+            logger.warning(_UNCONFIRMED, self.name, extra=self.log_fields)
+        self._was_reported_as_unconfirmed = True
+        if self._machine.tracker is not None:
+            self._machine.tracker.on_release_unconfirmed()
+
+    async def _check_for_overlap(self, current_value: str) -> None:
+        """Mark the lease as lost if the holder that a repeated release found overlapped with it."""
+        if self._machine.state != "released" or self.fencing_token is None:
+            return
+        has_overlapped = await proves_overlap(
+            self.runtime.backend,
+            self.name,
+            current_value,
+            fencing_token=self.fencing_token,
+            acquired_at=self.acquired_at,
+            released_at=self._released_at,
+            timeout=self.options.request_timeout,
+        )
+        if has_overlapped:
+            self._mark_lost_before_release(current_value)
+
+    def _mark_lost_before_release(self, current_value: str | None) -> None:
+        reason = self._machine.classify_loss(current_value)
+        was_released = self._machine.mark_lost_before_release(reason)
+        if was_released:
+            self._report_loss(reason)
+
+    def _add_to_cleanup(self, exc: Exception | None = None) -> asyncio.Future[ReleaseResult | None]:
+        cleanup = self.runtime.get_cleanup(self.name)
+        return cleanup.add(self.acquisition, self._send_release, failure=exc)
+
+    async def _send_release(self, *, retry: bool = True) -> ReleaseResult:
+        release = self.release_override or self.runtime.backend.release
+        released = await release(
+            self.acquisition,
+            timeout=self.options.request_timeout,
+            cooldown_until=self._cooldown_until,
+            retry=retry,
+        )
+        # Only an earlier attempt that still found the lease can have started its cooldown.
+        is_own_cooldown = tokens.is_cooldown_of(released.value, self.token, self.fencing_token)
+        if released.removed or is_own_cooldown:
+            self.is_release_confirmed = True
+        elif released.was_retried and released.value is not None:
+            await self._check_for_overlap(released.value)
+        self.is_finished = True
+        self.runtime.unregister(self)
+        return released
+
+    async def _release(self) -> ReleaseResult:
+        """Release the lease. If the request is cancelled or fails, retry it in the background."""
+        self.mark_released()
+        watchdog_task = self.runtime.stop_extending(self)
+        self.runtime.next_waiter_hint.wake_next(self.name)
+        released = None
+        self._release_calls += 1
+        try:
+            released = await self._send_release()
+            # Wait for the watchdog task, which `stop_extending` cancelled, to exit.
+            if watchdog_task is not None and not watchdog_task.done():
+                await asyncio.wait((watchdog_task,))
+            return released
+        except (TransientError, PermissionDeniedError) as error:
+            self._add_to_cleanup(error)
+            raise
+        except asyncio.CancelledError:
+            if not self.is_finished:
+                self._is_repeat_expected = True
+                first_result = self._add_to_cleanup()
+                await wait_shielded(first_result, timeout=CLEANUP_TIMEOUT_S)
+                if first_result.done():
+                    released = first_result.result()
+            raise
+        finally:
+            self._release_calls -= 1
+            self._report_release(released)
+
+
+def _was_lost_before_release(released: ReleaseResult) -> bool:
+    """Return whether the response to a release proves that the lease was already lost.
+
+    If the request was retried, a missing lease proves nothing, because an earlier attempt may have
+    removed it. `overlap.py` looks for other proof.
+    """
+    return not released.removed and not released.was_retried

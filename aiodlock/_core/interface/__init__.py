@@ -1,0 +1,1 @@
+"""What a backend implements, and the data that it exchanges with the core."""
