@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, Literal
 
-from .._core.interface.backend import BackendFactory
+from .._core.interface.factory import BackendFactory
 from .urls import UrlLike, normalize_url
 
 _Package = Literal["redis", "postgres", "etcd", "zookeeper"]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from .._core.acquiring.policy import LockPolicy
-from .._core.interface.backend import Acquisition, TicketAcquisition
+from .._core.interface.messages import Acquisition, TicketAcquisition
 from .._core.interface.tokens import HandOverTicket
 
 

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import hiredis
 
-from aiodlock._backends.redis.connection.protocol import LuaScript
+from aiodlock._backends.redis.connection.script_calls import LuaScript
 from aiodlock._backends.redis.keys import build_channel_prefix, build_keys
 from aiodlock._core.base.clock import compute_waiter_ttl
 from aiodlock._core.interface.tokens import format_owner_token, generate_client_id

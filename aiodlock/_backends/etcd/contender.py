@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 from ..._core.base import clock
 from ..._core.errors import TransientError
 from ..._core.interface import tokens
-from ..._core.interface.backend import Granted, NotOwned, ReleaseResult
+from ..._core.interface.messages import Granted, NotOwned, ReleaseResult
 from ..inflight import wait_for_reply
 from .batching import DeleteBatcher
 from .connection import EtcdGateway, Json, get_revision

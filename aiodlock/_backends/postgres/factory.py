@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from ..._core.interface.backend import Backend, BackendFactory
+from ..._core.interface.backend import Backend
 from ..._core.interface.credentials import Credentials
+from ..._core.interface.factory import BackendFactory
 
 try:
     from .backend import PostgresBackend

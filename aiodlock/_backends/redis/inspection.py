@@ -22,17 +22,12 @@ from ..._core.interface.records import (
     WaiterRecord,
 )
 from ..listing import build_name_listing, filter_names, get_literal_prefix
-from .connection.protocol import (
-    ConnectionSource,
-    LuaScript,
-    RedisConnection,
-    SimpleScriptCall,
-    decode_text,
-    parse_pttl,
-    translate_connect_error,
-)
+from .connection.connector import ConnectionSource, RedisConnection
+from .connection.errors import translate_connect_error
 from .connection.record import RECORD_REQUIRED
+from .connection.resp import decode_text, parse_pttl
 from .connection.router import CLUSTER_NODE_MESSAGE, ConnectionRouter
+from .connection.script_calls import LuaScript, SimpleScriptCall
 from .connection.sweeper import SWEEP
 from .eviction import EvictionState
 from .keys import (

@@ -25,7 +25,7 @@ from rich.progress import BarColumn, Progress, TimeElapsedColumn
 
 from aiodlock import LostReason
 from aiodlock._backends import is_redis_url
-from aiodlock._backends.redis.connection.protocol import CLIENT_ERRORS
+from aiodlock._backends.redis.connection.errors import CLIENT_ERRORS
 from aiodlock._backends.redis.diagnostics.checks import detect_product
 from aiodlock._backends.redis.keys import build_keys
 from aiodlock._backends.redis.url import close_client, parse_redis_url

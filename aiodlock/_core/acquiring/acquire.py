@@ -39,15 +39,9 @@ from ..errors import LockTimeoutError, NewServerError, ServerUnreachableError, T
 from ..holding.cleanup import Cleanup
 from ..holding.next_waiter_hint import NextWaiterHint
 from ..interface import tokens
-from ..interface.backend import (
-    Acquisition,
-    Backend,
-    BackendFactory,
-    Granted,
-    Refused,
-    ReleaseResult,
-    SupportsQueue,
-)
+from ..interface.backend import Backend, SupportsQueue
+from ..interface.factory import BackendFactory
+from ..interface.messages import Acquisition, Granted, Refused, ReleaseResult
 from ..interface.request_errors import describe_pause, has_timed_out, suggests_backlog
 from ..options import Backoff, ResolvedOptions, compute_delay
 from .backpressure import Backpressure

@@ -34,7 +34,8 @@ from typing import Final, Protocol
 from ..base import clock
 from ..base.limiters import Limiter, RetryLimiter
 from ..errors import CachedResultFound, LockError, TransientError
-from ..interface.backend import Acquisition, Backend, Granted, OnceAcquisition, Refused
+from ..interface.backend import Backend
+from ..interface.messages import Acquisition, Granted, OnceAcquisition, Refused
 from ..interface.request_errors import describe_pause
 from .wait_status import (
     ServerStatus,

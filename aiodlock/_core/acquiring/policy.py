@@ -18,7 +18,7 @@ from ..events import LockKind
 from ..holding.controller import LeaseController
 from ..holding.lease import Lease
 from ..interface import tokens
-from ..interface.backend import Acquisition, Refused
+from ..interface.messages import Acquisition, Refused
 
 
 class LockPolicy:

@@ -17,7 +17,7 @@ from __future__ import annotations
 from typing import Final
 
 from ..interface import tokens
-from ..interface.backend import Refused
+from ..interface.messages import Refused
 from ..options import Backoff
 
 # A waiter that has moved up backs off to this fraction of the time since then. The fraction must be

@@ -19,7 +19,7 @@ from ..errors import (
     drop_traceback,
 )
 from ..interface import tokens
-from ..interface.backend import Refused
+from ..interface.messages import Refused
 
 # A server outage is logged once it has lasted for `OUTAGE_LOG_DELAY_S`. Each client logs at most
 # one outage per `_OUTAGE_LOG_INTERVAL_S`, however many waiters it has.

@@ -25,7 +25,7 @@ from ..base import clock
 from ..base.limiters import RetryWindow
 from ..base.tasks import create_shared_task
 from ..errors import TransientError
-from ..interface.backend import Acquisition, ReleaseResult
+from ..interface.messages import Acquisition, ReleaseResult
 from ..interface.request_errors import suggests_backlog
 from .release_log import ReleaseLog
 

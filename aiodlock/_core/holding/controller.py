@@ -64,14 +64,9 @@ from ..errors import (
 )
 from ..events import AcquisitionTracker
 from ..interface import tokens
-from ..interface.backend import (
-    Acquisition,
-    Backend,
-    BackendFactory,
-    Granted,
-    NotOwned,
-    ReleaseResult,
-)
+from ..interface.backend import Backend
+from ..interface.factory import BackendFactory
+from ..interface.messages import Acquisition, Granted, NotOwned, ReleaseResult
 from ..interface.request_errors import RetryErrors, translate_errors
 from ..interface.tokens import Access
 from ..options import ResolvedOptions

@@ -13,16 +13,13 @@ from ..base import clock
 from ..errors import LockError, TransientError
 from ..interface import tokens
 from ..interface.backend import (
-    Acquisition,
-    Feature,
-    NotOwned,
-    OnceResult,
-    ReleaseResult,
     SupportsDowngrade,
     SupportsHandOver,
     SupportsResultCache,
     SupportsTransactionGuard,
 )
+from ..interface.factory import Feature
+from ..interface.messages import Acquisition, NotOwned, OnceResult, ReleaseResult
 from ..interface.request_errors import RetryErrors, describe_pause, translate_errors
 from .controller import LeaseController
 

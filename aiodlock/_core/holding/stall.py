@@ -49,7 +49,9 @@ from ..base.stacks import capture_thread_stack
 from ..base.tasks import CLEANUP_TIMEOUT_S, cancel_and_wait
 from ..errors import LockError, LostReason, TransientError
 from ..interface import tokens
-from ..interface.backend import Backend, BackendFactory, NotOwned
+from ..interface.backend import Backend
+from ..interface.factory import BackendFactory
+from ..interface.messages import NotOwned
 from .controller import LeaseController
 from .state import ExtendRequest, LeaseStateMachine
 

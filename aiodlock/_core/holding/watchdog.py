@@ -29,7 +29,8 @@ from typing import Any, Final, NamedTuple
 from ..base import clock
 from ..base.tasks import cancel_and_wait, create_shared_task
 from ..errors import TransientError
-from ..interface.backend import Backend, NotOwned
+from ..interface.backend import Backend
+from ..interface.messages import NotOwned
 from .controller import LeaseController
 from .long_hold import warn_if_held_long
 from .state import ExtendRequest

@@ -10,7 +10,8 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from ..keys import LockKeys
-from .protocol import LuaScript, Request, ScriptCall, SimpleScriptCall, pack_args
+from .resp import pack_args
+from .script_calls import LuaScript, Request, ScriptCall, SimpleScriptCall
 from .sweeper import Sweeper
 
 RECORD_REQUIRED: Final = [-1]

@@ -15,8 +15,8 @@ from typing import Final
 
 from ...._core.base.tasks import create_shared_task
 from ...._core.errors import TransientError
+from .errors import CLIENT_ERRORS
 from .multiplexer import Multiplexer
-from .protocol import CLIENT_ERRORS
 
 # Close the connection if it is unused for this long, before a firewall can drop it silently.
 _IDLE_S: Final = 30.0

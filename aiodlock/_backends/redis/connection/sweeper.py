@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from ...._core.base.tasks import cancel_and_wait, create_shared_task
 from ...._core.errors import LockError, TransientError
 from ..keys import LockKeys
-from .protocol import LuaScript, ScriptCall, SimpleScriptCall
+from .script_calls import LuaScript, ScriptCall, SimpleScriptCall
 
 SWEEP: Final = LuaScript("record_sweep")
 # The server starts a TTL later than the client does. This is also the least time between sweeps.

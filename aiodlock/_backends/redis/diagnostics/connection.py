@@ -16,7 +16,7 @@ from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
 from ...diagnostics import DiagnosticsConfig
 from ..compat import NO_DRIVER_INFO_OPTIONS, get_connection
-from ..connection.protocol import LuaScript
+from ..connection.script_calls import LuaScript
 from ..url import RedisUrl
 from .facts import ServerFacts, format_server_error
 

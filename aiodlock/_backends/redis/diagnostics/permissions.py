@@ -13,13 +13,8 @@ from redis.exceptions import MovedError, RedisError
 
 from ...._core.errors import PermissionDeniedError
 from ...._core.interface import tokens
-from ..connection.protocol import (
-    LuaScript,
-    compute_sha1,
-    is_key_denied,
-    is_script_refused,
-    translate_error,
-)
+from ..connection.errors import is_key_denied, is_script_refused, translate_error
+from ..connection.script_calls import LuaScript, compute_sha1
 from ..keys import LockKeys, build_keys
 from .connection import CALL_SCRIPT, ProbeConnection
 from .facts import format_server_error

@@ -13,8 +13,8 @@ from ...connecting import resolve_connect_timeout
 from ...diagnostics import DiagnosticsConfig
 from ...urls import Endpoint
 from ..connection.cluster import SlotMap
-from ..connection.protocol import CLIENT_ERRORS
-from ..connection.sentinel import SentinelMonitor
+from ..connection.errors import CLIENT_ERRORS
+from ..connection.sentinel_monitor import SentinelMonitor
 from ..inspection import RedisServer
 from ..url import RedisUrl, close_client
 from .checks import run_checks

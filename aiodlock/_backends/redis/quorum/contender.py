@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from ...._core.interface.backend import Acquisition
+from ...._core.interface.messages import Acquisition
 from ..commands import AcquireCall, AcquisitionState
 
 
