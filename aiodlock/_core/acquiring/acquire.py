@@ -45,7 +45,7 @@ from ..interface.messages import Acquisition, Granted, Refused, ReleaseResult
 from ..interface.request_errors import describe_pause, has_timed_out, suggests_backlog
 from ..options import Backoff, ResolvedOptions, compute_delay
 from .backpressure import Backpressure
-from .inherited_leases import check_fastapi_deadlock
+from .inherited_leases import check_inherited_leases
 from .job_deadlock import check_job_deadlock
 from .policy import LockPolicy
 from .polling import PollSchedule
@@ -254,7 +254,7 @@ class AcquireLoop:
         Raises:
             LockTimeoutError: The lock was still busy at the deadline.
             ServerUnreachableError: The server was unavailable, or in a grace period.
-            RuntimeError: The caller's FastAPI request still held the lock at the deadline.
+            RuntimeError: The caller's own request still held the lock at the deadline.
         """
         if self._is_single_attempt:
             self._deadline = self._first_sent_at + self.limit.max_outage_s
@@ -269,7 +269,7 @@ class AcquireLoop:
         except (LockTimeoutError, ServerUnreachableError):  # Also from `attempt`, in a burst.
             if self._last_refusal is not None and not self._is_single_attempt:
                 # A caller would retry or skip after a timeout, which would hide the deadlock.
-                check_fastapi_deadlock(self._last_refusal.value, can_defer=False)
+                check_inherited_leases(self._last_refusal.value, can_defer=False)
             raise
 
     def postpone_deadline(self) -> float:

@@ -1,7 +1,7 @@
-"""Detects code that waits for a lock that its own FastAPI request holds.
+"""Detects code that waits for a lock whose lease it has inherited from its own request.
 
-`aiodlock.fastapi` records the request's leases here. The check is in the core because it applies to
-every acquisition that the request makes, through any client.
+A web framework's integration records the request's leases here. The check is in the core because it
+applies to every acquisition that the request makes, through any client.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from ..interface import tokens
 
 
 class RequestLease:
-    """A lease that a FastAPI request holds. Create it in the request's own task.
+    """A lease that a web request holds. Create it in the request's own task.
 
     `LeaseController.owner` cannot identify that task, because the lease outlives its blocks.
     """
@@ -30,11 +30,11 @@ class RequestLease:
 request_leases: Final[ContextVar[tuple[RequestLease, ...]]] = ContextVar(
     "aiodlock request leases", default=()
 )
-"""The leases of the FastAPI request that runs or has started the current code."""
+"""The leases of the request that runs or has started the current code."""
 
 
-def check_fastapi_deadlock(current_value: str, *, can_defer: bool) -> None:
-    """Raise `RuntimeError` if the lock's holder is the FastAPI request that runs the caller.
+def check_inherited_leases(current_value: str, *, can_defer: bool) -> None:
+    """Raise `RuntimeError` if the lock's holder is the request that runs the caller.
 
     The caller may use another client. If it is in another task or thread, the request might not be
     waiting for it. With `can_defer`, such a caller passes, and is checked again at its timeout.

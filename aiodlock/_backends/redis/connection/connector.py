@@ -18,7 +18,7 @@ from ...._core.base.tasks import get_running_loop_or_none
 from ...._core.errors import TransientError
 from ...connecting import get_file_versions
 from ..compat import remove_pool_options
-from .errors import _LOGIN_ERROR_PATTERN, CLIENT_ERRORS, describe_error, is_error_reply
+from .errors import CLIENT_ERRORS, LOGIN_ERROR_PATTERN, describe_error, is_error_reply
 from .resp import pack_command
 
 _connection_ids = itertools.count(1)  # IDs are never reused within a process.
@@ -205,7 +205,7 @@ class RedisConnection:
                 # the remainder of a push message that redis-py only partly read. In that case, the
                 # client cannot tell where the next reply starts.
                 if isinstance(reply, Exception):
-                    if _LOGIN_ERROR_PATTERN.search(str(reply)):
+                    if LOGIN_ERROR_PATTERN.search(str(reply)):
                         raise reply
                     raise TransientError(describe_error(reply))
 

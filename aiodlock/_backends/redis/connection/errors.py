@@ -40,7 +40,7 @@ _SCRIPT_REFUSED_PATTERN: Final = re.compile(
 
 # Matches the errors for an invalid database number or an unsupported protocol version. aiodlock
 # treats them as a failed login, although redis-py does not raise `AuthenticationError` for them.
-_LOGIN_ERROR_PATTERN: Final = re.compile(
+LOGIN_ERROR_PATTERN: Final = re.compile(
     r"DB index is out of range|SELECT is not allowed|\bHELLO\b|NOPROTO"
 )
 
@@ -108,7 +108,7 @@ def translate_error(error: BaseException, name: str, key: str = "") -> LockError
             "has been disabled or renamed on the server.",
             name=name,
         )
-    is_login_error = is_response and _LOGIN_ERROR_PATTERN.search(message)
+    is_login_error = is_response and LOGIN_ERROR_PATTERN.search(message)
     if isinstance(error, AuthenticationError) or is_login_error:
         return PermissionDeniedError(
             f"Redis rejected the login: {_describe_login_error(message)}", name=name

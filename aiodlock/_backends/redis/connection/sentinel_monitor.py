@@ -47,7 +47,7 @@ from .resp import decode_text, pack_command
 
 _CHECK_TIMEOUT_S: Final = 0.5
 QUERY_TIMEOUT_S: Final = 2.0
-_TICK_S: Final = 0.02
+TICK_S: Final = 0.02
 # How long the primary's address is trusted after a check with the Sentinels.
 #
 # This must be more than 1.5 s, which covers two checks that time out (0.5 s each) and the polling
@@ -108,12 +108,12 @@ async def timeout_excluding_loop_stalls(seconds: float) -> AsyncIterator[None]:
     def tick(ticks_remaining: int) -> None:
         nonlocal timer
         if ticks_remaining:
-            timer = loop.call_later(_TICK_S, tick, ticks_remaining - 1)
+            timer = loop.call_later(TICK_S, tick, ticks_remaining - 1)
         else:
             timeout.reschedule(loop.time())
 
     async with asyncio.timeout(None) as timeout:
-        timer = loop.call_soon(tick, round(seconds / _TICK_S))
+        timer = loop.call_soon(tick, round(seconds / TICK_S))
         try:
             yield
         finally:

@@ -15,7 +15,7 @@ from ...._core.base import clock
 from .connector import Connector, HostPort, RedisConnection, has_tls_enabled
 from .multiplexer import Multiplexer
 from .router import PrimaryRouter
-from .sentinel_monitor import _TICK_S, SentinelMonitor
+from .sentinel_monitor import TICK_S, SentinelMonitor
 from .spare import OnLost
 
 _POLL_INTERVAL_S: Final = 0.5
@@ -80,7 +80,7 @@ class SentinelMultiplexer(Multiplexer):
         # The client withholds replies until the Sentinels confirm that the server is still the
         # primary. If any replies are being withheld, the server has responded, so do not time out.
         if self._withheld:
-            self._schedule_timer(now + _TICK_S)
+            self._schedule_timer(now + TICK_S)
         else:
             super()._check_timeouts(now)
 

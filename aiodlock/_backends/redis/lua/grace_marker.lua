@@ -15,8 +15,8 @@
 -- include clock
 
 -- How long to wait after a Sentinel failover for all clients to stop using the old primary. Clients
--- take at most 1750 ms (see `_MAX_CHECK_AGE_S` in sentinel.py), and the rest is a margin for clock
--- drift.
+-- take at most 1750 ms (see `_MAX_CHECK_AGE_S` in sentinel_monitor.py), and the rest is a margin
+-- for clock drift.
 local SENTINEL_WINDOW_MS = 2000
 
 -- Return the server's replication ID, or nil if the server does not reveal it.
