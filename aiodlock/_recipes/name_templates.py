@@ -61,12 +61,16 @@ class NameTemplate:
         """
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
+        return self.fill(bound.arguments)
+
+    def fill(self, arguments: dict[str, Any]) -> str:
+        """Like `render`, for arguments that are already paired with their parameters."""
         name = ""
         for index, (literal, field, spec, conversion) in enumerate(self._parts):
             name += literal
             if field is not None:
-                value, _ = _FORMATTER.get_field(field, (), bound.arguments)
-                filled_spec = (spec or "").format_map(bound.arguments)
+                value, _ = _FORMATTER.get_field(field, (), arguments)
+                filled_spec = (spec or "").format_map(arguments)
                 text = self._format_field(field, value, conversion, filled_spec)
                 name += self._sanitize_field(index, value, text)
         return name

@@ -1,0 +1,113 @@
+"""Holds the lock of a `Locked` dependency, and confirms its lease before the response."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Final
+
+from starlette.types import Scope
+
+from .._core.acquiring.inherited_leases import RequestLease, request_leases
+from .._core.base.clock import MIN_TTL_S
+from .._core.base.logs import logger
+from .._core.errors import LockError, LostReason, PermissionDeniedError, ServerUnreachableError
+from .._core.holding.lease import InnerBlock, Lease, get_controller
+from .._core.lock import Lock
+from ._release_middleware import STATE_KEY
+from ._routes import RouteInfo
+
+_PATH_SEND: Final = "http.response.pathsend"
+# Where FastAPI keeps the exit stacks of dependencies with `yield`, for each of their two scopes.
+_REQUEST_STACK: Final = "fastapi_inner_astack"
+_FUNCTION_STACK: Final = "fastapi_function_astack"
+
+
+async def hold_for_request(
+    scope: Scope, route: RouteInfo, lock: Lock, *, cancel_on_loss: bool
+) -> Lease:
+    """Acquire the lock until the request ends. `cancel_on_loss` applies after the handler.
+
+    This needs a block in each of FastAPI's two scopes. Declaring them as dependencies would take
+    three nested ones, which cost more than the lock does. So enter them on FastAPI's exit stacks.
+    """
+    request_stack: contextlib.AsyncExitStack = scope[_REQUEST_STACK]
+    function_stack: contextlib.AsyncExitStack = scope[_FUNCTION_STACK]
+    lease = await lock.acquire()
+    scope[STATE_KEY].releases.push_async_callback(_release_after_response, lease)
+    _disable_path_send(scope)
+    request_lease = RequestLease(get_controller(lease))
+    # The body of an `async def` handler may start a task that waits for the request to end. For
+    # such a handler, waiting for this lock counts as a deadlock only after it has returned.
+    if not route.is_coroutine:
+        _pass_on(request_lease)
+    await request_stack.enter_async_context(_guard_response(lease))
+    await function_stack.enter_async_context(_guard_handler(lease, request_lease, cancel_on_loss))
+    track_handler(scope, lease)
+    return lease
+
+
+def track_handler(scope: Scope, lease: Lease) -> None:
+    """Add the lease and the task that holds it to the request's state."""
+    scope[STATE_KEY].tasks[lease] = asyncio.current_task()
+
+
+@contextlib.asynccontextmanager
+async def _guard_response(lease: Lease) -> AsyncIterator[None]:
+    """Stop the response and its async background tasks if the lease is lost."""
+    async with InnerBlock(lease):
+        try:
+            yield
+        finally:
+            # A closing client waits for this block, but not for the middleware.
+            if get_controller(lease).lost_reason is LostReason.CLOSED:
+                await get_controller(lease).release_on_exit()
+
+
+@contextlib.asynccontextmanager
+async def _guard_handler(
+    lease: Lease, request_lease: RequestLease, cancel_on_loss: bool
+) -> AsyncIterator[None]:
+    """Report a lost lease when the handler returns, before the response and the commit."""
+    try:
+        async with InnerBlock(lease):
+            yield
+            if lease.is_held:
+                await _confirm(lease)
+    finally:
+        _pass_on(request_lease)
+    # A synchronous handler has now left its thread, so a later loss can prevent the commit.
+    get_controller(lease).cancel_on_loss = cancel_on_loss
+
+
+def _pass_on(request_lease: RequestLease) -> None:
+    """Make the code that the request runs or starts from now on inherit the lease."""
+    earlier_leases = request_leases.get()
+    request_leases.set((*earlier_leases, request_lease))
+
+
+def _disable_path_send(scope: Scope) -> None:
+    """Make a `FileResponse` read its file, which Granian would read only after the release."""
+    extensions = dict(scope.get("extensions") or {})  # The server may share its dict.
+    if _PATH_SEND in extensions:
+        del extensions[_PATH_SEND]
+        scope["extensions"] = extensions
+
+
+async def _confirm(lease: Lease) -> None:
+    """Find a loss that the watchdog has not seen yet, by making the shortest extension."""
+    try:
+        # If the server does not answer, the lease is still valid until its deadline.
+        with contextlib.suppress(ServerUnreachableError, PermissionDeniedError):
+            await lease.extend(MIN_TTL_S)
+    except RuntimeError:
+        # A route that yields server-sent events is already running, and may release the lease.
+        if lease.state != "released":
+            raise
+
+
+async def _release_after_response(lease: Lease) -> None:
+    """Release the lease. The response has been sent, so a failure can only be logged."""
+    try:
+        await lease.release()
+    except LockError as error:
+        logger.warning("After the response was sent: %s", error, extra={"lock_name": lease.name})
