@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import enum
+import functools
 import inspect
 import itertools
 import numbers
@@ -15,7 +16,7 @@ from types import NoneType
 from typing import Any, Final, NamedTuple
 
 from .._core.base.validation import describe_value, has_memory_address, to_plain_str, validate_name
-from .signatures import get_signature
+from .signatures import ArgumentBinder, get_signature
 
 _FIELD_PATTERN: Final = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*")
 _SECRET_MASK: Final = "*" * 10  # pydantic hides secret values behind this string.
@@ -48,6 +49,7 @@ class NameTemplate:
     def __init__(self, text: str, signature: inspect.Signature) -> None:
         self._text = text
         self._signature = signature
+        self._binder = ArgumentBinder(signature)
         has_fields = self._validate_fields(text)
         if not has_fields:
             validate_name(text.format())
@@ -59,9 +61,7 @@ class NameTemplate:
         Raises:
             TypeError: The text of a field's value does not identify that value.
         """
-        bound = self._signature.bind(*args, **kwargs)
-        bound.apply_defaults()
-        return self.fill(bound.arguments)
+        return self.fill(self._binder.bind(args, kwargs))
 
     def fill(self, arguments: dict[str, Any]) -> str:
         """Like `render`, for arguments that are already paired with their parameters."""
@@ -69,7 +69,8 @@ class NameTemplate:
         for index, (literal, field, spec, conversion) in enumerate(self._parts):
             name += literal
             if field is not None:
-                value, _ = _FORMATTER.get_field(field, (), arguments)
+                parameter, *attributes = field.split(".")
+                value = functools.reduce(getattr, attributes, arguments[parameter])
                 filled_spec = (spec or "").format_map(arguments)
                 text = self._format_field(field, value, conversion, filled_spec)
                 name += self._sanitize_field(index, value, text)
@@ -88,6 +89,8 @@ class NameTemplate:
         With a conversion such as `!s`, the user vouches for the text, unless it is known to differ
         between processes.
         """
+        if conversion is None and type(value) in (str, int):
+            return format(value, spec)  # The usual types need none of the checks.
         if conversion is None:
             is_identified = _is_identified_by_text(value, spec)
         else:
@@ -182,11 +185,19 @@ class OnceNameTemplate(NameTemplate):
                     "calls with different arguments, such as (1, 23) and (12, 3), could get the "
                     "same lock name and share a cached result."
                 )
+        # Escape ":" in every value. Otherwise "user:{x}" could produce a name of "user:{x}:card".
+        self._escapes = _make_escapes("%:")
+        # In text, also escape the separator before the next field. Otherwise the template "{x}/{y}"
+        # would produce the same name for the arguments ("a/b", "c") and ("a", "b/c").
+        self._text_escapes = []
+        for index in range(len(self._parts)):
+            following = self._parts[index + 1 :]
+            has_next_field = any(part.field for part in following)
+            separator = following[0].literal[:1] if has_next_field else ""
+            self._text_escapes.append(self._escapes | _make_escapes(separator))
 
     def _sanitize_field(self, index: int, value: object, text: str) -> str:
-        field = self._parts[index].field
-        conversion = self._parts[index].conversion
-        following = self._parts[index + 1 :]
+        _, field, _, conversion = self._parts[index]
         if value is None and conversion != "r":
             raise TypeError(
                 f"Template {self._text!r}: {{{field}}} is None, so unrelated calls would share a "
@@ -206,15 +217,13 @@ class OnceNameTemplate(NameTemplate):
                 f"cached result. Pass a non-empty value. To allow empty values, write "
                 f"{{{field}!r}} in the template."
             )
-        # Escape ":" in every value. Otherwise "user:{x}" could produce a name of "user:{x}:card".
-        reserved = {"%", ":"}
         is_text = isinstance(value, str) or conversion is not None
-        if is_text and any(part.field for part in following):
-            # Escape the separator inside the value. Otherwise the template "{x}/{y}" would produce
-            # the same name for the arguments ("a/b", "c") and ("a", "b/c").
-            separator = following[0].literal[:1]
-            reserved.add(separator)
-        return "".join(f"%{ord(c):02X}" if c in reserved else c for c in text)
+        return text.translate(self._text_escapes[index] if is_text else self._escapes)
+
+
+def _make_escapes(characters: str) -> dict[int, str]:
+    """Return a table with which `str.translate` percent-encodes these characters."""
+    return {ord(character): f"%{ord(character):02X}" for character in characters}
 
 
 class NameFunction:
