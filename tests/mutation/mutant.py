@@ -121,6 +121,8 @@ def _patch_module(file: Path, mutated: str, offset: int) -> Iterator[None]:
 
 def _unwrap_function(attribute: Any) -> FunctionType:
     """Return the function underneath a property, static method or wrapping decorator."""
+    if isinstance(attribute, functools.cached_property):
+        attribute = attribute.func
     function: FunctionType = inspect.unwrap(
         getattr(attribute, "fget", getattr(attribute, "__func__", attribute))
     )
@@ -130,7 +132,7 @@ def _unwrap_function(attribute: Any) -> FunctionType:
 def _last_line(code: CodeType) -> int:
     """Return the last line number of `code`, including nested code objects."""
     nested_lines = [_last_line(part) for part in code.co_consts if isinstance(part, CodeType)]
-    return max([line for _, _, line in code.co_lines() if line] + nested_lines)
+    return max([line for _, line, _, _ in code.co_positions() if line] + nested_lines)
 
 
 def _iter_functions(code: CodeType) -> Iterator[CodeType]:
