@@ -4,7 +4,7 @@
 
 import gc
 import weakref
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from typing import Annotated, Any
 from unittest import mock
 
@@ -86,11 +86,11 @@ async def test_dependencies_and_their_overrides_run_in_declaration_order(
     async def get_name() -> str:
         return "original"
 
-    def get_other_name() -> str:
+    async def get_other_name() -> str:
         events.append("name")
         return "other"
 
-    def get_client() -> Iterator[LockClient]:
+    async def get_client() -> AsyncIterator[LockClient]:
         events.append("client")
         yield locks
 
