@@ -9,10 +9,8 @@ import random
 import subprocess
 import sys
 import traceback
-from pathlib import Path
 
 from benchmarks.harness.environment import get_commit
-from benchmarks.report.markdown import replace_sections
 from tests.chaos.parallel import start_runs
 from tests.chaos.plans import PLANS
 from tests.chaos.report import format_report, format_summary
@@ -51,15 +49,9 @@ def parse_args() -> argparse.Namespace:
         default=2 * (os.cpu_count() or 1),
         help="number of plans to run at the same time (default: %(default)s)",
     )
-    parser.add_argument("--page", type=Path, help="write the table of results to this page")
     args = parser.parse_args()
-    if args.page and (args.only or args.plan != list(PLANS)):
-        parser.error("--page needs all plans and all faults")
     if "etcd" in args.plan and has_known_bugs(version := get_etcd_version()):
-        message = f"etcd {version} has known bugs, which can cause violations"
-        if args.page:
-            parser.error(message)
-        print(f"warning: {message}", flush=True)
+        print(f"warning: etcd {version} has known bugs, which can cause violations", flush=True)
     return args
 
 
@@ -91,8 +83,6 @@ def main() -> int:
     ordered = [results[name] for name in args.plan]
     summary = format_summary(ordered, commit=commit, python=platform.python_version())
     print(f"\n{summary}")
-    if args.page and not any(result.missed_goals for result in ordered):
-        replace_sections(args.page, {"chaos": summary})
     return int(any(result.problems for result in ordered))
 
 

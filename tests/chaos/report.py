@@ -1,4 +1,4 @@
-"""Formats the results of chaos runs, for the terminal and for the documentation."""
+"""Formats the results of chaos runs."""
 
 from __future__ import annotations
 
