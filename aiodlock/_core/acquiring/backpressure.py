@@ -18,6 +18,11 @@ There are four limits, and each is a `Limiter`. `Backend.acquire_limits` sets th
 4. Retries after a timeout in flight, per shard. A request that has timed out still uses the server
    and the network. If every caller kept retrying, one backlog could therefore last forever.
 
+A limit per lock is not enough without the budget, because the polls for many locks would use up the
+client's capacity. With the budget alone, a free read lock would admit only two readers per round
+trip, so it earns slots, as in TCP's slow start. Such a lock is never refused, so without a cap on
+those slots, its requests would crowd out those for other locks.
+
 The limits cannot cause a deadlock when a task holds one lock and waits for another. A lock that is
 already held uses no slots, and every lock may have some waiters. Extensions and releases never wait
 for these limiters.

@@ -9,6 +9,10 @@ only then.
 
 Releases that have timed out take turns in a `RetryWindow`. Retrying them all at once could keep up
 the backlog that made them fail, or cause a new one.
+
+A request to leave the queue is not repeated once the server has acknowledged it, although a
+failover can lose it. If the new primary then grants the lock to that waiter, the grant expires
+within 6 s, because nobody confirms it.
 """
 
 from __future__ import annotations

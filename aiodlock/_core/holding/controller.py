@@ -5,6 +5,9 @@ closes. Whichever happens first decides whether the final state is "lost" or "re
 one exception: "released" can change to "lost" if the server replies that the lease was already
 gone. However a loss is found, `_report_loss` logs it and emits its event.
 
+A lost lease stays lost. An extension that is confirmed after the deadline does not revive it,
+because the application may already have acted on the loss.
+
 `ClientRuntime` keeps a controller until there is nothing left to remove from the server. The user's
 `Lease` refers to the controller, and the controller refers to a `LeaseScope` for each open `async
 with` block. None of these objects holds a strong reference to a task. An abandoned task can

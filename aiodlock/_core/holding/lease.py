@@ -32,7 +32,8 @@ class Lease:
 
     Call `release` when you are done, or use `async with lease` to release it when the block exits.
     If the lease is already lost, entering the block releases it and raises `LeaseLostError`.
-    The properties and `check` use only the local clock and never contact the server.
+    The properties and `check` use only the local clock and never contact the server. `check`,
+    `is_held` and `remaining` are safe to use from another thread.
 
     A lease that is garbage-collected while held logs a warning and is no longer extended, so keep a
     reference to it. A lease cannot be copied or pickled.
@@ -74,6 +75,7 @@ class Lease:
             RuntimeError: The client uses Redlock and was created with `fencing=False`.
         """
         if self._controller.fencing_token is None:
+            # If this returned None, code that needs a token might store None without noticing.
             raise RuntimeError(
                 f"The lease on {self.name!r} has no fencing token, because the client was "
                 "created with fencing=False"
@@ -141,6 +143,10 @@ class Lease:
         Redlock, one per node). If there is no response, the request is retried until
         `request_timeout` has elapsed. If the call is cancelled, the server may still apply the
         extension, but the local deadline does not change.
+
+        If the server forgets an extension beyond the lock's TTL, automatic renewals restore it.
+        They do so in batches, so the server may keep such a lease up to 1% longer than requested,
+        even past `max_hold`.
 
         Args:
             ttl: Time to live in seconds, at least 0.01. Defaults to the lock's TTL. Must not be

@@ -268,6 +268,8 @@ class LeaseScope:
 
         The task is not cancelled again if `Task.uncancel()` withdraws the original cancellation
         first. This happens, for example, when the task leaves an expired `asyncio.timeout` block.
+        The cancellation is also lost if the task ends before its next `await`, as it can under
+        `asyncio.gather()`.
 
         Does nothing inside a cancelled AnyIO scope, because AnyIO keeps cancelling the task anyway.
         """

@@ -55,6 +55,9 @@ from ..interface.messages import NotOwned
 from .controller import LeaseController
 from .state import ExtendRequest, LeaseStateMachine
 
+# Noticing a stall takes up to two probes. The guard must then connect and extend the leases before
+# they expire, and needs the GIL many times to do so. The documentation therefore asks for a TTL of
+# at least 1 s.
 PROBE_INTERVAL_S: Final = 0.1
 # The watchdog extends a lease when two thirds of its TTL remain. If the event loop is blocked and
 # less than `_OVERDUE_FRACTION` of the TTL remains, the watchdog has missed that extension.

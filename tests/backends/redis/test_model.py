@@ -94,7 +94,7 @@ def test_key_expires_one_millisecond_after_its_ttl_ends() -> None:
 
 @pytest.mark.parametrize("writes_back", [False, True])
 def test_quorum_fencing_token_increases_only_with_write_back(*, writes_back: bool) -> None:
-    """The counterexample from the quorum documentation: one of five clocks is ahead.
+    """The counterexample from docs/concepts/proofs.md: one of five clocks is ahead.
 
     The second majority does not include that node, although no node has failed.
     """

@@ -189,6 +189,9 @@ class RedisConnection:
         push message can arrive at any time, for example if another client uses CLIENT TRACKING. If
         redis-py had read only part of that message, `Multiplexer` would misread all later replies.
 
+        The cost is that the client misses Redis Cloud's `MOVING` notification, which needs RESP3.
+        It reconnects when the old connection closes instead.
+
         The connection cannot simply start in RESP2, because a RESP2 login fails if the client sends
         a password and the server does not require one.
         """

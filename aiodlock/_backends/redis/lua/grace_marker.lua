@@ -1,5 +1,5 @@
 -- Functions that read the state of the `failover_grace` option. This file is not a standalone
--- script: other scripts include it. See docs/concepts/failover-grace.md for the safety argument.
+-- script: other scripts include it. See docs/concepts/proofs.md for the safety argument.
 --
 -- A "term" is a period during which the same server stays the primary and loses no data. The
 -- current term is recorded in a Redis key called the "marker", whose value has this format:
