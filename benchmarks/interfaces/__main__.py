@@ -52,10 +52,10 @@ def main() -> int:
     except ValueError as error:
         parser.error(str(error))
     if options.checkout:
-        package = options.checkout / "aiodlock"
-        if not (package / "__init__.py").is_file():
+        module = options.checkout / "aiodlock/__init__.py"
+        if not module.is_file():
             parser.error(f"{options.checkout} is not a checkout of aiodlock")
-        if package.resolve().parent != CHECKOUT:
+        if module.resolve().parents[1] != CHECKOUT:
             return run_on_checkout(options.checkout, sys.argv[1:])
     progress = functools.partial(print, file=sys.stderr)
     results = run_rows(rows, options.rounds, options.window, progress)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -17,12 +18,12 @@ from ..harness.environment import ROOT
 
 PYTHON: Final = (sys.executable, "-P")
 """With `-P`, a package in the working directory cannot hide the measured one."""
-_PACKAGE: Final = Path(aiodlock.__file__).parent
-CHECKOUT: Final = _PACKAGE.resolve().parent
+_IMPORT_PATH: Final = Path(aiodlock.__file__).parents[1]
+CHECKOUT: Final = Path(aiodlock.__file__).resolve().parents[1]
 """The checkout that this process measures."""
 
 
-def make_environment(import_path: Path = _PACKAGE.parent) -> dict[str, str]:
+def make_environment(import_path: Path = _IMPORT_PATH) -> dict[str, str]:
     """Return the variables for a process that imports aiodlock from `import_path`."""
     variables = {**os.environ, "PYTHONPATH": f"{import_path}{os.pathsep}{ROOT}"}
     variables.pop("PYTHONDONTWRITEBYTECODE", None)  # An installed package has cached bytecode.
@@ -47,9 +48,15 @@ def start_listener(module: str, *arguments: str) -> Iterator[int]:
 def run_on_checkout(checkout: Path, arguments: Sequence[str]) -> int:
     """Run these benchmarks on the aiodlock of another checkout, and return the exit code."""
     with tempfile.TemporaryDirectory() as name:
-        # Link only the package, because the checkout has its own `benchmarks` and `tests`.
-        directory = Path(name)
-        (directory / "aiodlock").symlink_to(checkout.resolve() / "aiodlock")
-        variables = make_environment(directory)
-        variables["PYTHONPYCACHEPREFIX"] = str(directory / "bytecode")  # It may be read-only.
-        return subprocess.call([*PYTHON, "-m", "benchmarks.interfaces", *arguments], env=variables)
+        # Link only the package, because the checkout has its own `benchmarks` and `tests`. Link
+        # each file, so that Python can cache bytecode even if the checkout is read-only.
+        shutil.copytree(
+            checkout.resolve() / "aiodlock",
+            Path(name, "aiodlock"),
+            ignore=shutil.ignore_patterns("__pycache__"),
+            copy_function=os.symlink,
+        )
+        for directory, _, _ in os.walk(name):
+            Path(directory).chmod(0o700)
+        command = [*PYTHON, "-m", "benchmarks.interfaces", *arguments]
+        return subprocess.call(command, env=make_environment(Path(name)))
