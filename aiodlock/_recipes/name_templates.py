@@ -218,7 +218,8 @@ class OnceNameTemplate(NameTemplate):
                 f"{{{field}!r}} in the template."
             )
         is_text = isinstance(value, str) or conversion is not None
-        return text.translate(self._text_escapes[index] if is_text else self._escapes)
+        escapes = self._text_escapes[index] if is_text else self._escapes
+        return str.translate(text, escapes)  # A subclass of `str` may override the method.
 
 
 def _make_escapes(characters: str) -> dict[int, str]:

@@ -5,6 +5,7 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Final
 
+from anyio.lowlevel import checkpoint_if_cancelled
 from starlette.types import Scope
 
 from .._core.acquiring.inherited_leases import RequestLease, request_leases
@@ -61,6 +62,7 @@ async def _guard_response(lease: Lease) -> AsyncIterator[None]:
             # A closing client waits for this block, but not for the middleware.
             if get_controller(lease).lost_reason is LostReason.CLOSED:
                 await get_controller(lease).release_on_exit()
+    await checkpoint_if_cancelled()  # A cancelled request must not commit its background tasks.
 
 
 @contextlib.asynccontextmanager
@@ -77,6 +79,7 @@ async def _guard_handler(
         _pass_on(request_lease)
     # A synchronous handler has now left its thread, so a later loss can prevent the commit.
     get_controller(lease).cancel_on_loss = cancel_on_loss
+    await checkpoint_if_cancelled()  # A thread does not notice that its request was cancelled.
 
 
 def _pass_on(request_lease: RequestLease) -> None:

@@ -8,8 +8,9 @@ from collections.abc import AsyncIterator
 from typing import Annotated, Any
 from unittest import mock
 
+import anyio
 import pytest
-from fastapi import APIRouter, Depends, Header
+from fastapi import APIRouter, BackgroundTasks, Depends, Header
 from fastapi.exceptions import DependencyScopeError
 
 from aiodlock import Lease, LockClient
@@ -132,3 +133,36 @@ def test_session_cannot_depend_on_a_lock_that_ends_before_it() -> None:
     app = create_app(LockClient.from_url("memory://"))
     with pytest.raises(DependencyScopeError):
         app.get("/", dependencies=[Depends(get_session)])(lambda: None)
+
+
+@pytest.mark.parametrize(("late", "scope"), [("handler", "function"), ("task", "request")])
+async def test_request_that_anyio_cancels_during_uninterruptible_work_rolls_back(
+    locks: LockClient, late: str, scope: Any
+) -> None:
+    outcomes = []
+
+    async def get_session() -> AsyncIterator[None]:
+        try:
+            yield
+        except BaseException:
+            outcomes.append("rollback")
+            raise
+        outcomes.append("commit")
+
+    async def overrun() -> None:
+        with anyio.CancelScope(shield=True):  # Like a thread.
+            await anyio.sleep(2)
+
+    async def endpoint(lease: Annotated[Lease, Locked("item")], tasks: BackgroundTasks) -> None:
+        if late == "handler":
+            await lease.release()  # There is then no confirmation, which would be cancelled.
+            await overrun()
+        else:
+            tasks.add_task(overrun)
+
+    app = create_app(locks)
+    app.get("/", dependencies=[Depends(get_session, scope=scope)])(endpoint)
+    with pytest.raises(TimeoutError), anyio.fail_after(1):
+        await get(app, "/")
+    assert outcomes == ["rollback"]
+    assert not (await locks.lock("item").inspect()).holders

@@ -65,8 +65,8 @@ class BackendFactory(ABC):
         """Set `failover_grace`, or raise `UnsupportedFeatureError` if the backend lacks it."""
         raise UnsupportedFeatureError(
             "'failover_grace' is not supported by this backend. Remove the option, or use a single "
-            "Redis server or Sentinel. The 'Safety guarantees' page of the documentation "
-            "explains how this backend handles server failures."
+            "Redis server or Sentinel. The backend's page of the documentation "
+            "explains how it handles server failures."
         )
 
     def check_ttl(self, ttl: float) -> float:
