@@ -494,6 +494,10 @@ async def extend_never_shortens_lease(harness: BackendHarness) -> None:
         assert await harness.get_ttl_s("a") > 50
         assert await lease.extend() > 50
         assert lease.remaining > 50
+        # The client asks for at least the time that remains. Only a request that overlaps a longer
+        # extension can therefore ask the server for less than it has.
+        await asyncio.gather(lease.extend(90), lease.extend(1))
+        assert await harness.get_ttl_s("a") > 80
 
 
 @contract_case

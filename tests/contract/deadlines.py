@@ -172,6 +172,14 @@ async def extended_by_less_than_remains(run: Participants) -> Lease:
     return lease
 
 
+async def extended_by_less_during_an_extension(run: Participants) -> Lease:
+    """The second request asks only for the time that remained before the first one."""
+    lease = await run.acquire_aged_lease()
+    await asyncio.sleep(run.ttl_s / 4)
+    await asyncio.gather(lease.extend(), lease.extend(0.01))
+    return lease
+
+
 async def extended_by_slightly_more_than_remains(run: Participants) -> Lease:
     """A client that counted the first extension from its reply could skip the second one."""
     lease = await run.holder_lock().acquire()
@@ -206,6 +214,7 @@ def list_scenarios(client: LockClient, lock_type: str) -> list[Scenario]:
         granted_after_expiry,
         extended,
         extended_by_less_than_remains,
+        extended_by_less_during_an_extension,
         extended_by_slightly_more_than_remains,
         extended_by_watchdog,
     ]
