@@ -83,12 +83,11 @@ class Caller:
     tasks of a thread are unrelated work too, although they inherit its context variables.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, thread: object, task_ref: weakref.ref[asyncio.Task[object]] | None) -> None:
         # Use a weak reference. A finished thread or greenlet can still refer to a lease, which
         # would otherwise never be garbage-collected, and so would be extended forever.
-        self._thread_ref = weakref.ref(get_current_thread())
-        task = get_current_task_or_none()
-        self.task_ref = None if task is None else weakref.ref(task)
+        self._thread_ref = weakref.ref(thread)
+        self.task_ref = task_ref
 
     @property
     def thread(self) -> object:
@@ -122,11 +121,13 @@ def get_current_thread() -> object:
 
 def get_caller() -> Caller:
     """Return the context's `Caller`, or a new one if it has none from this thread and task."""
-    new = Caller()
-    caller = _caller.get(new)
-    if caller.thread is new.thread and caller.task_ref == new.task_ref:
+    thread = get_current_thread()
+    task = get_current_task_or_none()
+    task_ref = None if task is None else weakref.ref(task)
+    caller = _caller.get(None)
+    if caller is not None and caller.thread is thread and caller.task_ref == task_ref:
         return caller
-    return new
+    return Caller(thread, task_ref)
 
 
 def remember_caller() -> None:
