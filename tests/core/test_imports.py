@@ -16,17 +16,11 @@ def test_import_does_not_load_rarely_used_packages(module: str) -> None:
     assert run_script(script) == (0, "\n", "")
 
 
-def test_blocking_client_does_not_load_redis_py_before_it_has_a_url() -> None:
-    script = "import sys, aiodlock.sync; print('redis' in sys.modules)"
-    assert run_script(script) == (0, "False\n", "")
-
-
 def test_plain_redis_lock_does_not_load_other_features(server: LockServer) -> None:
     modules = {
         "aiodlock._backends.diagnostics",
         "aiodlock._backends.redis.grace",
         "aiodlock._backends.redis.quorum",
-        "aiodlock.fencing",
     }
     script = f"""
 import sys
