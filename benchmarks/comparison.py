@@ -243,7 +243,8 @@ def render_table(results: Mapping[str, Any]) -> str:
         )
         for client, outcomes in results["outcomes"].items()
     )
-    caption = "Tested on {date:.10} with {python} and {server}.".format_map(environment_info)
+    template = "Tested at commit {commit:.7} on {date:.10}, with {python} and {server}."
+    caption = template.format_map(environment_info)
     return f"{format_table(('Library', *TRIALS), rows)}\n\n{caption}"
 
 
@@ -268,7 +269,7 @@ def _run_all_trials() -> dict[str, Any]:
         **environment.describe_environment(),
         "server": asyncio.run(get_server_version()),
     }
-    keys = ("date", "python", "packages", "server")
+    keys = ("commit", "date", "python", "packages", "server")
     return {"environment": {key: environment_info[key] for key in keys}, "outcomes": outcomes}
 
 
