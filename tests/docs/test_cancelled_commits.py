@@ -20,7 +20,7 @@ from starlette.types import Receive
 from aiodlock import Lease, LeaseLostError, LockClient, sync
 from aiodlock.fastapi import Locked
 from aiodlock.fencing import SqlFence
-from aiodlock.testing import LockServer, lose_lease, postgres_server
+from aiodlock.testing import LockServer, lose_lease
 from tests.conftest import MakeClient
 from tests.integrations.fastapi_apps import asgi_client, create_app, serve_app
 from tests.support.polling import HANG_TIMEOUT_S, block_until, wait_until
@@ -125,13 +125,6 @@ class Shop:
 
     async def _is_second_holder_waiting(self) -> bool:
         return (await self._second_lock.inspect()).waiters == 1
-
-
-@pytest.fixture(scope="module")
-def postgres() -> Iterator[LockServer]:
-    """Start a separate server, because these tests drop the schema that other modules share."""
-    with postgres_server() as server:
-        yield server
 
 
 @pytest.fixture

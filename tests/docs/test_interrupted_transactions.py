@@ -3,24 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 
 import asyncpg
 import pytest
 
 from aiodlock import LeaseLostError, LockClient
-from aiodlock.testing import LockServer, lose_lease, postgres_server
+from aiodlock.testing import LockServer, lose_lease
 from tests.conftest import MakeClient
 from tests.support.servers.sql import PostgresDatabase
 
 pytestmark = pytest.mark.deep
-
-
-@pytest.fixture(scope="module")
-def postgres() -> Iterator[LockServer]:
-    """Start a separate server, because these tests drop the schema that other modules share."""
-    with postgres_server() as server:
-        yield server
 
 
 @pytest.fixture

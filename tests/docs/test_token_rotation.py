@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -15,7 +15,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from aiodlock import LeaseLostError, LockClient, LockTimeoutError
 from aiodlock.fencing import SqlFence
-from aiodlock.testing import LockServer, lose_lease, postgres_server
+from aiodlock.testing import LockServer, lose_lease
 from tests.conftest import MakeClient
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
 from tests.support.processes.base import extract_code_blocks, run_async_block
@@ -123,13 +123,6 @@ class Caller:
             self.outcome = error
         finally:
             self._has_ended.set()
-
-
-@pytest.fixture(scope="module")
-def postgres() -> Iterator[LockServer]:
-    """Start a separate server, because these tests drop the schema that other modules share."""
-    with postgres_server() as server:
-        yield server
 
 
 @pytest.fixture
