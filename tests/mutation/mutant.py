@@ -138,9 +138,12 @@ def _last_line(code: CodeType) -> int:
 def _iter_functions(code: CodeType) -> Iterator[CodeType]:
     """Yield the code objects of a module's functions and methods."""
     for part in code.co_consts:
-        if isinstance(part, CodeType) and part.co_flags & inspect.CO_OPTIMIZED:
+        # Python 3.14 generates a function for annotations, whose lines overlap other functions.
+        if not isinstance(part, CodeType) or part.co_name == "__annotate__":
+            continue
+        if part.co_flags & inspect.CO_OPTIMIZED:
             yield part
-        elif isinstance(part, CodeType):
+        else:
             yield from _iter_functions(part)
 
 
