@@ -22,9 +22,14 @@ FROM unnest(string_to_array({tables}, ',')) AS tables (name)
   ) AS table_privileges,
   LATERAL (
     SELECT array_agg(CAST(item AS text)) AS by_default
-    FROM pg_default_acl, aclexplode(defaclacl) AS item JOIN api_roles USING (grantee)
-    WHERE grantee <> relowner AND defaclrole = relowner AND defaclobjtype = 'r'
-      AND defaclnamespace IN (0, relnamespace)
+    FROM (
+      -- Merge the defaults of the database and the schema, as PostgreSQL does for a new table.
+      SELECT grantor, grantee, privilege_type, bool_or(is_grantable)
+      FROM pg_default_acl, aclexplode(defaclacl) JOIN api_roles USING (grantee)
+      WHERE grantee <> relowner AND defaclrole = relowner AND defaclobjtype = 'r'
+        AND defaclnamespace IN (0, relnamespace)
+      GROUP BY grantor, grantee, privilege_type
+    ) AS item
   ) AS default_privileges,
   LATERAL (
     SELECT count(*) > 0 AS has_column_grants
@@ -43,5 +48,10 @@ FROM unnest(string_to_array({tables}, ',')) AS tables (name)
   ) AS grants
 WHERE granted <@ by_default AND granted @> by_default
   AND NOT has_column_grants
+  -- REVOKE would fail if an API role has used its grant option.
+  AND NOT EXISTS (
+    SELECT FROM aclexplode(relacl) JOIN api_roles ON api_roles.grantee = grantor
+    WHERE grantor <> relowner
+  )
   AND NOT relrowsecurity
   AND strpos(coalesce(old_comment, ''), '{note}') = 0
