@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import inspect
 from typing import Any
+from unittest.mock import create_autospec
 
 import pytest
 from redis import Redis
 from redis.lock import Lock as RedisLock
 
-from aiodlock import LockClient, sync
+from aiodlock import Lock, LockClient, MultiLease, sync
 from aiodlock.fastapi import Locked
 
 CLIENT_METHODS = ["lock", "multi_lock", "read_lock", "write_lock", "locked"]
@@ -63,3 +64,21 @@ def test_blocking_methods_name_the_option() -> None:
         multi_lock: Any = locks.multi_lock("a", "b")
         with multi_lock as leases, pytest.raises(TypeError, match="Pass 'ttl'"):
             leases.extend(additional_time=5)
+
+
+@pytest.mark.parametrize(
+    ("owner", "method", "args"),
+    [
+        (LockClient, "lock", ["a"]),
+        (LockClient, "multi_lock", ["a"]),
+        (LockClient, "election", ["a"]),
+        (Lock, "acquire", []),
+        (Lock, "try_acquire", []),
+        (MultiLease, "extend", []),
+    ],
+)
+def test_autospec_rejects_an_unknown_keyword(owner: type, method: str, args: list[str]) -> None:
+    mock_method = getattr(create_autospec(owner, instance=True), method)
+    with pytest.raises(TypeError, match="unexpected keyword argument 'timeout'"):
+        # An async mock checks the signature when it is called or awaited, depending on Python.
+        mock_method(*args, timeout=5).send(None)
