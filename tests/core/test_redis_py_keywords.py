@@ -10,7 +10,7 @@ import pytest
 from redis import Redis
 from redis.lock import Lock as RedisLock
 
-from aiodlock import Lock, LockClient, MultiLease, sync
+from aiodlock import Lease, Lock, LockClient, MultiLease, sync
 from aiodlock.fastapi import Locked
 
 CLIENT_METHODS = ["lock", "multi_lock", "read_lock", "write_lock", "locked"]
@@ -74,7 +74,12 @@ def test_blocking_methods_name_the_option() -> None:
         (LockClient, "election", ["a"]),
         (Lock, "acquire", []),
         (Lock, "try_acquire", []),
+        (Lease, "extend", []),
         (MultiLease, "extend", []),
+        (sync.Lock, "acquire", []),
+        (sync.Lock, "try_acquire", []),
+        (sync.Lease, "extend", []),
+        (sync.MultiLease, "extend", []),
     ],
 )
 def test_autospec_rejects_an_unknown_keyword(owner: type, method: str, args: list[str]) -> None:
