@@ -9,8 +9,10 @@ import pathlib
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from typing import Any
 
+import anyio
 import pytest
-from fastapi import FastAPI, Request, Response
+from fastapi import Depends, FastAPI, Request, Response
+from fastapi.concurrency import run_in_threadpool
 from fastapi.middleware.gzip import GZipMiddleware
 from fastapi.responses import FileResponse, StreamingResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
@@ -20,6 +22,7 @@ from aiodlock.fastapi import Locked
 from aiodlock.testing import LockServer, lose_lease
 from tests.integrations.fastapi_apps import PassThroughMiddleware, create_app
 from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
+from tests.support.versions import needs_newer_fastapi
 
 
 class Exchange:
@@ -203,6 +206,71 @@ async def test_disconnect_frees_the_lock_of_a_blocking_generator(
     with sync.LockClient.from_url(server.url, request_timeout=HANG_TIMEOUT_S) as blocking:
         await exchange.run(app)
         await wait_until(is_free)
+
+
+@needs_newer_fastapi
+@pytest.mark.usefixtures("no_garbage_collection")
+async def test_disconnect_frees_the_permit_of_a_route_that_yields(locks: LockClient) -> None:
+    app, exchange = create_app(locks), Exchange()
+
+    @app.get("/")
+    async def export() -> AsyncIterator[str]:
+        async with locks.semaphore("a", permits=1):
+            exchange.has_left.set()
+            with anyio.CancelScope(shield=True):  # Like a thread.
+                await asyncio.sleep(1)
+            while True:
+                yield "row"
+
+    await exchange.run(app)
+    assert await (await locks.semaphore("a", permits=1).acquire(wait_timeout=1)).release()
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize(
+    "holder", ["Locked", "generator", "blocking dependency", "blocking call", "blocking generator"]
+)
+async def test_generator_that_awaits_a_thread_cleans_up_inside_its_request(
+    server: LockServer, locks: LockClient, holder: str
+) -> None:
+    app, exchange, loop = create_app(locks), Exchange(), asyncio.get_running_loop()
+    events = []
+
+    async def leave() -> None:
+        exchange.has_left.set()
+        for _ in range(100):  # Let the disconnect cancel the stream.
+            await asyncio.sleep(0)
+
+    def hold_blocking() -> Iterator[None]:
+        with blocking.lock("a"):
+            yield
+
+    def read_row() -> str:
+        if holder == "blocking call":
+            list(hold_blocking())
+        asyncio.run_coroutine_threadsafe(leave(), loop).result()
+        return "row"
+
+    async def rows() -> AsyncIterator[str]:
+        async with locks.lock("a") if holder == "generator" else contextlib.nullcontext():
+            is_blocking = holder == "blocking generator"
+            with blocking.lock("a", wait_timeout=0) if is_blocking else contextlib.nullcontext():
+                try:
+                    while True:
+                        yield await run_in_threadpool(read_row)
+                finally:
+                    events.append("cleanup")
+
+    async def get_session() -> AsyncIterator[None]:
+        yield
+        events.append("commit")
+
+    holders = {"Locked": [Locked("a")], "blocking dependency": [Depends(hold_blocking)]}
+    dependencies = [Depends(get_session), *holders.get(holder, [])]
+    app.get("/", dependencies=dependencies)(lambda: StreamingResponse(rows()))
+    with sync.LockClient.from_url(server.url, request_timeout=HANG_TIMEOUT_S) as blocking:
+        await exchange.run(app)
+    assert events == ["cleanup", "commit"]
 
 
 async def test_generator_that_the_app_keeps_for_a_reconnect_keeps_its_permit(
