@@ -5,7 +5,6 @@ therefore share the same locks, queues and fencing tokens. Import exceptions and
 as `LockTimeoutError` and `Backoff`, from `aiodlock`.
 """
 
-from . import _exit  # noqa: F401 - registers an exit handler
 from ._client import LockClient, LockOptions
 from ._fence import SqlFence
 from ._lock import Lease, Lock, MultiLease, MultiLock, Semaphore
