@@ -15,7 +15,7 @@ from redis import Redis as BlockingRedis
 from aiodlock import Lease, LeaseLostError, Lock, LockClient, ServerUnreachableError
 from aiodlock.testing import LockServer, lock_server
 from tests.mutation.mutant import script_sources
-from tests.support.internals import _keys, _record
+from tests.support.internals import RedisConnection, _keys, _record, _sweeper
 from tests.support.polling import block_until, wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.keys import counter_key, find_name_in_same_slot, get_ttls
@@ -102,6 +102,22 @@ async def move_slot(cluster: LocalCluster) -> AsyncIterator[LockServer]:
     yield target
     await cluster.move_keys(slot, source, target)
     await cluster.end_move(slot, source, target)
+
+
+async def leave_expired_records(server: LockServer) -> None:
+    """Fill every slot as a batch job does that sets short cooldowns and exits."""
+    script = """
+        for i = 1, #ARGV, 2 do
+          redis.call('SET', ARGV[i], 1)
+          redis.call('ZADD', ARGV[i + 1], 0, '!0000000000000001expired', 0, 'expired')
+        end"""
+    slots = [_keys.move_to_slot(KEYS, slot) for slot in range(_keys.SLOT_COUNT)]
+    keys = [key for slot in slots for key in (slot.fence, slot.record)]
+    await execute_command(server, "EVAL", script, 0, *keys)
+
+
+async def count_records(server: LockServer) -> int:
+    return int(await execute_command(server, "EVAL", "return #redis.call('KEYS', '*leases*')", 0))
 
 
 async def list_keys_without_ttl(server: LockServer) -> list[str]:
@@ -306,10 +322,10 @@ async def test_lock_with_many_holders_does_not_hide_its_neighbor_from_a_listing(
     cache: LockServer, holder: LockClient
 ) -> None:
     names = ["a", find_name_in_same_slot("a")]
-    leases = [await asyncio.create_task(holder.read_lock(name).acquire()) for name in names * 5]
+    leases = [await asyncio.create_task(holder.read_lock(name).acquire()) for name in names * 60]
     evict(cache)
     assert (await holder.list_locks(limit=2)).locks.keys() == set(names)
-    assert [await lease.release() for lease in leases] == [True] * 10
+    assert [await lease.release() for lease in leases] == [True] * 120
 
 
 async def test_renewal_of_a_broken_lease_leaves_a_shared_lock_protected(
@@ -321,6 +337,50 @@ async def test_renewal_of_a_broken_lease_leaves_a_shared_lock_protected(
         evict(cache)
         assert not await is_extended(broken)
         assert not await can_enter(holder, "write")
+
+
+async def test_listing_reads_all_records_in_one_round_trip(
+    cache: LockServer, holder: LockClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = {str(number) for number in range(120)}
+    for name in names:
+        await holder.lock(name).acquire()
+    evict(cache)
+    writes: list[bytes] = []
+    send = RedisConnection.send
+
+    async def record_write(connection: RedisConnection, packed: bytes) -> None:
+        writes.append(packed)
+        await send(connection, packed)
+
+    monkeypatch.setattr(RedisConnection, "send", record_write)
+    assert (await holder.list_locks()).locks.keys() == names
+    assert sum(b"BYLEX" in packed for packed in writes) == 1
+
+
+async def test_acquisition_frees_a_server_that_expired_leases_have_filled(
+    cache: LockServer, holder: LockClient
+) -> None:
+    await leave_expired_records(cache)
+    async with admin_client(cache) as redis:
+        used = (await redis.info("memory"))["used_memory"]
+        await redis.config_set("maxmemory", used - 300_000)
+    assert await can_enter(holder)
+
+
+async def test_client_that_stays_in_use_removes_what_exited_clients_have_left(
+    cache: LockServer, holder: LockClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await leave_expired_records(cache)
+    monkeypatch.setattr(_sweeper, "_PATROL_INTERVAL_S", 0)
+
+    async def is_clean() -> bool:
+        await asyncio.sleep(0.2)  # Counting is slow.
+        return await count_records(cache) == 0
+
+    assert await can_enter(holder)
+    assert await can_enter(holder)  # The first sample may have been of the lock's own slot.
+    await wait_until(is_clean)
 
 
 async def test_listing_frees_a_server_that_expired_leases_have_filled(
