@@ -343,8 +343,7 @@ async def test_listing_reads_all_records_in_one_round_trip(
     cache: LockServer, holder: LockClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     names = {str(number) for number in range(120)}
-    for name in names:
-        await holder.lock(name).acquire()
+    leases = [await holder.lock(name).acquire() for name in names]
     evict(cache)
     writes: list[bytes] = []
     send = RedisConnection.send
@@ -356,6 +355,7 @@ async def test_listing_reads_all_records_in_one_round_trip(
     monkeypatch.setattr(RedisConnection, "send", record_write)
     assert (await holder.list_locks()).locks.keys() == names
     assert sum(b"BYLEX" in packed for packed in writes) == 1
+    assert all([await lease.release() for lease in leases])
 
 
 async def test_acquisition_frees_a_server_that_expired_leases_have_filled(
