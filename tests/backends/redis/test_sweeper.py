@@ -21,17 +21,26 @@ class Server:
     def make_sweeper(self, nodes: int = 1) -> Sweeper:
         return Sweeper(self.execute, lambda key: str(_keys.compute_slot(key) % nodes))
 
-    def submit(self, call: Any, deadline: float) -> asyncio.Future[list[int]]:
-        return asyncio.ensure_future(self.execute(call))
+    def submit(self, call: Any, deadline: float) -> asyncio.Future[object]:
+        loop = asyncio.get_running_loop()
+        self.sweeps.append((round(loop.time() - self._started_at, 3), call.key))
+        reply = loop.create_future()
+        loop.call_later(0.01, self._answer, reply, call.key)
+        return reply
 
-    async def execute(self, call: Any) -> list[int]:
-        self.sweeps.append(
-            (round(asyncio.get_running_loop().time() - self._started_at, 3), call.key)
-        )
-        await asyncio.sleep(0.01)
+    async def execute(self, call: Any) -> None:
+        reply = await self.submit(call, deadline=0)
+        if isinstance(reply, Exception):
+            raise reply
+
+    def _answer(self, reply: asyncio.Future[object], key: str) -> None:
+        if not reply.done():
+            reply.set_result(self._sweep(key))
+
+    def _sweep(self, key: str) -> list[int] | Exception:
         if self.is_down:
-            raise TransientError("down")
-        slot = _keys.compute_slot(call.key)
+            return TransientError("down")
+        slot = _keys.compute_slot(key)
         had_expired_leases = slot in self.expired_slots
         self.expired_slots.discard(slot)
         return [int(had_expired_leases)]
@@ -89,7 +98,7 @@ async def test_outage_ends_a_sweep_but_not_the_later_ones() -> None:
 
 async def release_every_second(sweeper: Sweeper, server: Any, seconds: int) -> None:
     for _ in range(seconds):
-        sweeper.sample(A, server, deadline=0)
+        sweeper.sample(A, server)
         await asyncio.sleep(1.001)
 
 
@@ -109,25 +118,33 @@ async def test_sample_that_finds_expired_leases_starts_a_patrol_of_its_own_node(
     await release_every_second(server.make_sweeper(nodes=4), server, 10)
     own_node = _keys.compute_slot(A.lock) % 4
     assert server.expired_slots == {slot for slot in range(16384) if slot % 4 != own_node}
-    assert len(server.sweeps) == 1 + 4096
+    assert len(server.sweeps) == 4096
 
 
 async def test_server_that_is_full_of_other_data_gets_a_short_patrol_every_five_seconds() -> None:
-    server = Server()
+    server: Any = Server()
     sweeper = server.make_sweeper()
     for _ in range(8):
-        results = await asyncio.gather(*(sweeper.free_memory(A, 1) for _ in range(10)))
+        results = await asyncio.gather(*(sweeper.free_memory(A, server, 1) for _ in range(10)))
         assert results == [False] * 10
         await asyncio.sleep(1)
     assert [round(at) for at, _ in server.sweeps] == [0] * 16 + [5] * 16
 
 
-async def test_closing_ends_a_patrol_and_starts_none() -> None:
-    server = Server()
-    server.expired_slots = set(range(16384))
+async def test_sample_does_not_delay_the_patrol_of_a_full_server() -> None:
+    server: Any = Server()
     sweeper = server.make_sweeper()
-    assert await sweeper.free_memory(A, 0.005)
-    await sweeper.aclose()
+    await release_every_second(sweeper, server, 6)
+    server.expired_slots = set(range(16384))
+    assert await sweeper.free_memory(A, server, 10)
+    assert server.expired_slots == set()
+
+
+async def test_patrol_runs_no_task_and_ends_with_its_connection() -> None:
+    server: Any = Server()
+    server.expired_slots = set(range(16384))
+    assert await server.make_sweeper().free_memory(A, server, 0.015)
+    assert asyncio.all_tasks() == {asyncio.current_task()}
+    server.is_down = True
     await asyncio.sleep(10)
-    assert not await sweeper.free_memory(A, 1)
-    assert len(server.sweeps) == 16
+    assert len(server.sweeps) == 16 + 100
