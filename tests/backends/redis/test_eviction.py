@@ -362,6 +362,7 @@ async def test_acquisition_frees_a_server_that_expired_leases_have_filled(
     cache: LockServer, holder: LockClient
 ) -> None:
     await leave_expired_records(cache)
+    assert await can_enter(holder)  # A lock gets in by itself if its own slot has expired leases.
     async with admin_client(cache) as redis:
         used = (await redis.info("memory"))["used_memory"]
         await redis.config_set("maxmemory", used - 300_000)
