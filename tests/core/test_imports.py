@@ -19,7 +19,7 @@ def test_import_does_not_load_rarely_used_packages(module: str) -> None:
 def test_plain_redis_lock_does_not_load_other_features(server: LockServer) -> None:
     modules = {
         "aiodlock._backends.diagnostics",
-        "aiodlock._backends.redis.grace",
+        "aiodlock._backends.redis.restart.failover_grace",
         "aiodlock._backends.redis.quorum",
     }
     script = f"""

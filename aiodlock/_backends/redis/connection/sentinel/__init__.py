@@ -1,0 +1,1 @@
+"""Connections to a primary that Sentinel manages."""
