@@ -1,9 +1,0 @@
--- Let the fencing counter expire again, because the record of leases is empty (see record.lua). This
--- file is not a standalone script. The including script must define `counter_key`.
-
--- include fencing_counter
-
-local last_fencing_token = read_counter()
-if last_fencing_token then
-  write_counter(string.format('%.0f', last_fencing_token))
-end
