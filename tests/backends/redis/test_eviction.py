@@ -15,7 +15,7 @@ from redis import Redis as BlockingRedis
 from aiodlock import Lease, LeaseLostError, Lock, LockClient, ServerUnreachableError
 from aiodlock.testing import LockServer, lock_server
 from tests.mutation.mutant import script_sources
-from tests.support.internals import RedisConnection, _keys, _record, _sweeper
+from tests.support.internals import SCRIPTS, RedisConnection, _keys, _sweeper
 from tests.support.polling import block_until, wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.keys import counter_key, find_name_in_same_slot, get_ttls
@@ -642,4 +642,4 @@ async def test_counter_without_a_ttl_does_not_make_a_client_keep_a_record() -> N
 async def test_every_script_that_changes_a_lease_is_wrapped() -> None:
     changes = re.compile(r"'(SET|DEL|ZADD|ZREM|PEXPIRE)', lock_key|extend_ttl\(lock_key")
     names = {name for name, source in script_sources().items() if changes.search(source)}
-    assert names - _record._WRAPPERS.keys() == {"shared_discard"}
+    assert {name for name in names if SCRIPTS[name].kind is None} == {"shared_discard"}

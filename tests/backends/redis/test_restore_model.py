@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from tests.support.internals import LuaScript, _keys
+from tests.support.internals import SCRIPTS, _keys
 from tests.support.redis.keys import SERVER_KEY
 from tests.support.redis.restore_model import RestoreRedisModel
 
@@ -63,7 +63,7 @@ async def test_restoring_matches_the_model(redis: Redis, suffixes: list[str]) ->
             model.flushall()
             await redis.flushall()
         name, keys, args = choose_call(rng, suffixes, int(time.time() * 1000))
-        actual = await redis.eval(LuaScript(name).source, len(keys), *keys, *args)
+        actual = await redis.eval(SCRIPTS[name].source, len(keys), *keys, *args)
         expected = model.run(name, [key.encode() for key in keys], [arg.encode() for arg in args])
         assert actual[0] == expected[0]
         outcomes.add((name, actual[0]))
@@ -87,7 +87,7 @@ async def test_identifying_matches_the_model(server: Any, redis: Redis) -> None:
         await asyncio.sleep(rng.choice((0.3, 70.3)))
         grace_ms = rng.choice(("2000", "100000"))  # A shorter one acts like a clock set back.
         args = [grace_ms, rng.choice(("", "", "another server")), "0", "0"]
-        _, now_ms, end_ms, _ = await redis.eval(LuaScript("identify").source, 1, SERVER_KEY, *args)
+        _, now_ms, end_ms, _ = await redis.eval(SCRIPTS["identify"].source, 1, SERVER_KEY, *args)
         expected = model.run("identify", [SERVER_KEY.encode()], [arg.encode() for arg in args])
         assert end_ms == pytest.approx(expected[2], abs=2)
         outcomes.add("none" if not end_ms else "in effect" if end_ms > now_ms else "over")
