@@ -1,1 +1,1 @@
-"""Redis connections, request routing and script execution, without any lock logic."""
+"""Redis connections and request routing, without any lock logic."""
