@@ -1,5 +1,3 @@
--- This file is not a standalone script: other scripts include it.
-
 -- Return the server's Unix time twice: in microseconds, and in whole milliseconds.
 local function read_clock()
   local time = redis.call('TIME')

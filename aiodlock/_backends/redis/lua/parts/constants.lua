@@ -1,5 +1,4 @@
--- The durations that several scripts must agree on. This file is not a standalone script: other
--- scripts include it.
+-- The durations that several scripts must agree on.
 
 -- The longest time that a queue entry lasts unless its waiter polls again.
 local MAX_WAITER_TTL_MS = 6000

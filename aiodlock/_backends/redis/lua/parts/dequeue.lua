@@ -1,5 +1,4 @@
--- This file is not a standalone script. The including script must define `queue_key` and
--- `alive_key`.
+-- The including script must define `queue_key` and `alive_key`.
 
 -- Remove a waiter and its deadline from the queue.
 local function dequeue(waiter)

@@ -1,5 +1,5 @@
--- Functions for the scripts that add waiters to the queue. This file is not a standalone script.
--- The including script must define `queue_key` and `alive_key`.
+-- Functions for the scripts that add waiters to the queue. The including script must define
+-- `queue_key` and `alive_key`.
 
 -- Add a waiter to the back of the queue, even if the server's clock was set back.
 local function enqueue(waiter, now_us)

@@ -1,5 +1,3 @@
--- This file is not a standalone script: other scripts include it.
-
 -- Make a key last for at least `ttl_ms`, and return its remaining time in ms. Unless the TTL is a
 -- small constant, also pass it as the string `ttl_str`. Some Redis versions convert large numbers
 -- to exponent notation, which PEXPIRE rejects.

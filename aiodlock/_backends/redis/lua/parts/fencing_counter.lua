@@ -1,6 +1,5 @@
 -- Functions for the fencing counter, which stores the last fencing token that was issued to any
--- lock in the hash slot. This file is not a standalone script. The including script must define
--- `counter_key`.
+-- lock in the hash slot. The including script must define `counter_key`.
 --
 -- A counter per name would use memory for every name of the last day. A single counter would not
 -- work on Redis Cluster, where a script can access only one hash slot.

@@ -1,5 +1,4 @@
--- Code that sends a notification to a waiter's client. This file is not a standalone script: the
--- scripts that wake waiters include it. They must define `lock_key`.
+-- Code that sends a notification to a waiter's client. The including script must define `lock_key`.
 --
 -- Each client has its own channel, whose name is the channel prefix followed by the client ID.
 --

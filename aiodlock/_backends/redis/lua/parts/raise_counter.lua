@@ -1,5 +1,4 @@
--- This file is not a standalone script. The including script must define `counter_key`, and
--- include clock.lua.
+-- The including script must define `counter_key`, and include clock.lua.
 
 -- include parts/fencing_counter
 

@@ -1,5 +1,3 @@
--- This file is not a standalone script: other scripts include it.
-
 -- Return a section of INFO, or '' if the server does not reveal it.
 local function read_info(section)
   -- A denied command would add an entry to the server's ACL LOG, so ask first. The question itself

@@ -1,5 +1,3 @@
--- This file is not a standalone script: other scripts include it.
-
 -- Return the first 1024 bytes of a string, or any other value unchanged. Another application may
 -- have stored megabytes in a lock's key, and replies must not carry all of that data. The values
 -- that aiodlock writes are much shorter than this limit.

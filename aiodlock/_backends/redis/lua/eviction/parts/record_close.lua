@@ -1,5 +1,5 @@
--- Let the fencing counter expire again, because the record of leases is empty (see record.lua). This
--- file is not a standalone script. The including script must define `counter_key`.
+-- Let the fencing counter expire again, because the record of leases is empty (see record.lua). The
+-- including script must define `counter_key`.
 
 -- include parts/fencing_counter
 

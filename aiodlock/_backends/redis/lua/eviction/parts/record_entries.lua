@@ -1,5 +1,5 @@
--- Functions for one lock's entries in the record of leases (see record.lua). This file is not a
--- standalone script. The including script must define `lock_key` and `record_key`.
+-- Functions for one lock's entries in the record of leases (see record.lua). The including script
+-- must define `lock_key` and `record_key`.
 --
 -- The record is a zset whose scores are all 0, so it is sorted by text. A lease has two members:
 --   "<length of the lock key>:<lock key><owner token>/<fencing token><type><expiry time>"

@@ -1,4 +1,4 @@
--- Separate the keys of record.lua from those of `main`. This file is not a standalone script.
+-- Separate the keys of record.lua from those of `main`.
 
 local lock_key, grants_key, counter_key, record_key = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local all_keys = KEYS

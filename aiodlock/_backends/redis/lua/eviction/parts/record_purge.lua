@@ -1,4 +1,4 @@
--- This file is not a standalone script. The including script must define `record_key`.
+-- The including script must define `record_key`.
 
 -- Remove up to `limit_str` expired entries of any lock from the record (see record_entries.lua). A
 -- script removes up to 100 whenever it adds a lease, which bounds the record's size.

@@ -1,5 +1,4 @@
--- The part of record.lua that comes before `main`: write the lock back if it was evicted. This file
--- is not a standalone script.
+-- The part of record.lua that comes before `main`: write the lock back if it was evicted.
 --
 -- The including script can use `has_record`, which is true if the slot has a valid record, the
 -- lock's `first_entry` and `second_entry`, which may be nil, and `is_exclusive`, which is true if its

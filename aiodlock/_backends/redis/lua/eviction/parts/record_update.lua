@@ -1,5 +1,4 @@
--- The part of record.lua that comes after `main`: bring the lock's entries up to date. This file is
--- not a standalone script.
+-- The part of record.lua that comes after `main`: bring the lock's entries up to date.
 --
 -- Only a lease that the request names is recorded. Any other holder may be a client that does not
 -- use the record, and would not remove its entry. A waiter is recorded when it claims its hand-off.

@@ -1,5 +1,5 @@
 -- The part of record_recover.lua that writes a lock back from its entries, and removes those that
--- are no longer valid. This file is not a standalone script.
+-- are no longer valid.
 --
 -- A DEL is undone too. The server's count of evictions cannot rule out an eviction, because it starts
 -- again after a restart, a failover, a slot move or CONFIG RESETSTAT.

@@ -1,6 +1,5 @@
 -- With `failover_grace`, the client adds one key and two arguments to the script call. This code
--- reads them and removes them from KEYS and ARGV, so that the main script works unchanged. This
--- file is not a standalone script: other scripts include it.
+-- reads them and removes them from KEYS and ARGV, so that the main script works unchanged.
 --
 -- First of KEYS:
 --   marker_key        string, see grace_marker.lua

@@ -1,5 +1,5 @@
--- Functions that read the state of the `failover_grace` option. This file is not a standalone
--- script: other scripts include it. See docs/concepts/proofs.md for the safety argument.
+-- Functions that read the state of the `failover_grace` option. See docs/concepts/proofs.md for the
+-- safety argument.
 --
 -- A "term" is a period during which the same server stays the primary and loses no data. The
 -- current term is recorded in a Redis key called the "marker", whose value has this format:
@@ -15,7 +15,7 @@
 -- include parts/clock
 
 -- How long to wait after a Sentinel failover for all clients to stop using the old primary. Clients
--- take at most 1750 ms (see `_MAX_CHECK_AGE_S` in sentinel_monitor.py), and the rest is a margin
+-- take at most 1750 ms (see `_MAX_CHECK_AGE_S` in sentinel/monitor.py), and the rest is a margin
 -- for clock drift.
 local SENTINEL_WINDOW_MS = 2000
 

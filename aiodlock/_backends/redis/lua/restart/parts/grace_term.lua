@@ -1,6 +1,5 @@
 -- Start a grace period if the server has restarted, was promoted to primary or was flushed since
--- the last call. This file is not a standalone script: other scripts include it, after
--- grace_args.lua.
+-- the last call. Include this after grace_args.lua.
 --
 -- The main script can use `read_clock` and the variables `now_us`, `marker`, `grace_ms`,
 -- `window_left_ms` (the time until leases may be extended) and `grace_left_ms` (the time until

@@ -1,5 +1,4 @@
--- The part of restore.lua for a read-write lock or a semaphore. This file is not a standalone
--- script.
+-- The part of restore.lua for a read-write lock or a semaphore.
 --
 -- Outdated data can list holders that have left. They are removed only if this lease proves that
 -- they have, because the others may belong to clients that do not restore their leases.
