@@ -24,7 +24,7 @@ from aiodlock import (
 from aiodlock.testing import LockServer
 from tests.mutation.mutant import script_sha
 from tests.support.holders import start_holder
-from tests.support.internals import _GRACE_S
+from tests.support.internals import _STRAGGLER_WAIT_S
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis import traffic
@@ -215,7 +215,7 @@ async def test_new_client_is_not_delayed_by_a_failed_minority(
         started_at = time.monotonic()
         async with locks.lock("n").acquire(wait_timeout=8) as lease:
             assert await lease.extend() > 9
-        assert time.monotonic() - started_at < _GRACE_S + 0.01  # Includes the handshakes.
+        assert time.monotonic() - started_at < _STRAGGLER_WAIT_S + 0.01  # Includes the handshakes.
         for server in nodes.servers:
             server.resume()
         for proxy in nodes.proxies:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.support import leaks
-from tests.support.internals import _GRACE_S, VoteOutcome, VoteTally, VotingRound
+from tests.support.internals import _STRAGGLER_WAIT_S, VoteOutcome, VoteTally, VotingRound
 
 NODE_COUNTS = range(3, 10)
 
@@ -136,7 +136,7 @@ SCENARIOS = {
         f"after a grace period, majority at {after_s} s, {outcome}": VotingScenario(
             [(after_s, YES)] * 2 + [(after_s, outcome == "yes")] * 2,
             outcome,
-            min(2 * after_s + _GRACE_S, TIMEOUT_S),
+            min(2 * after_s + _STRAGGLER_WAIT_S, TIMEOUT_S),
             wait_for_all=outcome == "yes",
         )
         for after_s in (0.001, 0.2, 0.95, 1.5)
@@ -144,7 +144,9 @@ SCENARIOS = {
     },
     # Another reply during the grace period does not extend it.
     "after a single grace period": VotingScenario(
-        [(0.05, YES), (0.1, YES), (0.05, NO), (0.15, NO), (9, YES)], "undecided", 0.2 + _GRACE_S
+        [(0.05, YES), (0.1, YES), (0.05, NO), (0.15, NO), (9, YES)],
+        "undecided",
+        0.2 + _STRAGGLER_WAIT_S,
     ),
     "when a straggler decides": VotingScenario(
         [(0.05, YES), (0.1, YES), (0.05, NO), (0.15, NO), (0.25, YES)], "yes", 0.25
@@ -167,7 +169,7 @@ def test_round_ends(ends: str) -> None:
         began_at = loop.time()
         for node, (seconds, is_yes) in enumerate(scenario.votes):
             if is_yes is FAILS:
-                loop.call_later(seconds, round_.record_failure, node, REFUSED)
+                loop.call_later(seconds, round_.add_failure, node, REFUSED)
             else:
                 vote = partial(round_.vote, node, f"of {node}", is_yes=is_yes)
                 loop.call_later(seconds, vote)

@@ -1,10 +1,10 @@
--- Record that a lease is about to be force-released, so that its holder cannot restore it.
+-- Note that a lease is about to be force-released, so that its holder cannot restore it.
 --
 -- KEYS:
 --   revoked_key  string
 --   lock_key     as in acquire.lua or shared_acquire.lua
 -- ARGV:
---   margin_str   how long to keep the record after the lock's key would have expired, in ms
+--   margin_str   how long to keep that note after the lock's key would have expired, in ms
 --
 -- Returns {1}.
 

@@ -2,7 +2,7 @@
 -- safety argument.
 --
 -- A "term" is a period during which the same server stays the primary and loses no data. The
--- current term is recorded in a Redis key called the "marker", whose value has this format:
+-- current term is stored in a Redis key called the "marker", whose value has this format:
 --
 --   "<replication ID>:<Sentinel epoch, or nothing>:<failover_grace in ms>:<start in microseconds>"
 --
