@@ -1,0 +1,409 @@
+"""After a disconnect, a stream's generator cleans up inside its request, and frees its locks."""
+
+import asyncio
+import contextlib
+import gc
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from typing import Any
+
+import anyio
+import pytest
+from fastapi import Depends, Request, Response
+from fastapi.concurrency import iterate_in_threadpool, run_in_threadpool
+from fastapi.responses import StreamingResponse
+from starlette.requests import ClientDisconnect
+
+from aiodlock import LockClient, sync
+from aiodlock.fastapi import Locked
+from aiodlock.testing import LockServer
+from tests.fastapi.fastapi_apps import PassThroughMiddleware, create_app
+from tests.fastapi.fastapi_exchanges import Exchange, FailingExchange, SlowExchange
+from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
+from tests.support.redis.traffic import logged_warnings
+from tests.support.timing import approx_s
+from tests.support.versions import needs_newer_fastapi
+
+
+class CsvResponse(StreamingResponse):
+    media_type = "text/csv"
+
+
+@pytest.fixture
+def no_garbage_collection() -> Iterator[None]:
+    gc.disable()
+    yield
+    gc.enable()
+
+
+async def read_rows(locks: LockClient) -> AsyncGenerator[str]:
+    async with locks.semaphore("a", permits=1):
+        while True:
+            yield "row"
+
+
+@pytest.mark.usefixtures("no_garbage_collection")
+@pytest.mark.parametrize("is_wrapped", [False, True])
+async def test_disconnect_frees_the_permit_of_an_async_generator(
+    locks: LockClient, is_wrapped: bool
+) -> None:
+    app = create_app(locks)
+    if is_wrapped:
+        app.add_middleware(PassThroughMiddleware)
+
+    @app.get("/")
+    async def export() -> Response:
+        return StreamingResponse(read_rows(locks))
+
+    await SlowExchange().run(app)
+    assert await (await locks.semaphore("a", permits=1).acquire(wait_timeout=1)).release()
+
+
+@pytest.mark.realtime
+@pytest.mark.usefixtures("no_garbage_collection")
+@pytest.mark.parametrize("is_wrapped", [False, True])
+async def test_disconnect_frees_the_lock_of_a_blocking_generator(
+    server: LockServer, locks: LockClient, is_wrapped: bool
+) -> None:
+    """The client leaves while the thread is working, so no send is waiting to be cancelled."""
+    app, exchange, loop = create_app(locks), Exchange(), asyncio.get_running_loop()
+    if is_wrapped:
+        app.add_middleware(PassThroughMiddleware)
+
+    async def is_free() -> bool:
+        return not (await locks.lock("a").inspect()).held
+
+    def rows() -> Iterator[str]:
+        with blocking.lock("a"):
+            while True:
+                asyncio.run_coroutine_threadsafe(exchange.leave(), loop).result()
+                yield "row"
+
+    app.get("/")(lambda: StreamingResponse(rows()))
+    with sync.LockClient.from_url(server.url, request_timeout=HANG_TIMEOUT_S) as blocking:
+        await exchange.run(app)
+        await wait_until(is_free)
+
+
+@pytest.mark.realtime
+@pytest.mark.usefixtures("no_garbage_collection")
+@pytest.mark.parametrize(
+    "kind", ["returned", "started", pytest.param("route", marks=needs_newer_fastapi)]
+)
+async def test_disconnect_closes_a_blocking_generator_that_takes_no_lock_itself(
+    locks: LockClient, kind: str
+) -> None:
+    """Otherwise, its transaction would stay open and block the next holder."""
+    app, exchange, loop = create_app(locks), Exchange(), asyncio.get_running_loop()
+    events = []
+
+    def rows() -> Iterator[str]:
+        try:
+            yield "header"
+            while True:
+                asyncio.run_coroutine_threadsafe(exchange.leave(), loop).result()
+                yield "row"
+        finally:
+            events.append("rollback")
+
+    def export() -> Response:
+        body = rows()
+        if kind == "started":
+            next(body)
+        return StreamingResponse(body)
+
+    async def has_rolled_back() -> bool:
+        return events == ["rollback"]
+
+    app.get("/", dependencies=[Locked("a")])(rows if kind == "route" else export)
+    await exchange.run(app)
+    await wait_until(has_rolled_back)
+
+
+@needs_newer_fastapi
+@pytest.mark.usefixtures("no_garbage_collection")
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"response_class": StreamingResponse}, {"response_class": CsvResponse}],
+    ids=["json", "raw", "subclass"],
+)
+async def test_disconnect_frees_the_permit_of_a_route_that_yields(
+    locks: LockClient, options: dict[str, Any]
+) -> None:
+    app, exchange = create_app(locks), Exchange()
+
+    @app.get("/", **options)
+    async def export() -> AsyncIterator[str]:
+        async with locks.semaphore("a", permits=1):
+            exchange.has_left.set()
+            with anyio.CancelScope(shield=True):  # Like a thread.
+                await asyncio.sleep(1)
+            while True:
+                yield "row"
+
+    await exchange.run(app)
+    assert await (await locks.semaphore("a", permits=1).acquire(wait_timeout=1)).release()
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize(
+    "holder", ["Locked", "generator", "blocking dependency", "blocking call", "blocking generator"]
+)
+async def test_generator_that_awaits_a_thread_cleans_up_inside_its_request(
+    server: LockServer, locks: LockClient, holder: str
+) -> None:
+    app, exchange, loop = create_app(locks), Exchange(), asyncio.get_running_loop()
+    events = []
+
+    def hold_blocking() -> Iterator[None]:
+        with blocking.lock("a"):
+            yield
+
+    def read_row() -> str:
+        if holder == "blocking call":
+            list(hold_blocking())
+        asyncio.run_coroutine_threadsafe(exchange.leave(), loop).result()
+        return "row"
+
+    async def rows() -> AsyncIterator[str]:
+        async with locks.lock("a") if holder == "generator" else contextlib.nullcontext():
+            is_blocking = holder == "blocking generator"
+            with blocking.lock("a", wait_timeout=0) if is_blocking else contextlib.nullcontext():
+                try:
+                    while True:
+                        yield await run_in_threadpool(read_row)
+                finally:
+                    events.append("cleanup")
+
+    async def get_session() -> AsyncIterator[None]:
+        yield
+        events.append("commit")
+
+    holders = {"Locked": [Locked("a")], "blocking dependency": [Depends(hold_blocking)]}
+    dependencies = [Depends(get_session), *holders.get(holder, [])]
+    app.get("/", dependencies=dependencies)(lambda: StreamingResponse(rows()))
+    with sync.LockClient.from_url(server.url, request_timeout=HANG_TIMEOUT_S) as blocking:
+        await exchange.run(app)
+    assert events == ["cleanup", "commit"]
+
+
+async def work_like_a_thread(exchange: Exchange) -> None:
+    """Let the client leave during a call that cannot be cancelled."""
+    with anyio.CancelScope(shield=True):
+        await exchange.leave()
+
+
+@pytest.mark.usefixtures("no_garbage_collection")
+@pytest.mark.parametrize("is_locked", [True, False])
+@pytest.mark.parametrize("cause", ["middleware", "slow client", "failed send"])
+@pytest.mark.parametrize("kind", ["returned", pytest.param("route", marks=needs_newer_fastapi)])
+async def test_generator_that_is_left_at_a_yield_cleans_up_before_the_commit(
+    locks: LockClient, kind: str, cause: str, is_locked: bool
+) -> None:
+    exchange_classes = {"slow client": SlowExchange, "failed send": FailingExchange}
+    app, exchange = create_app(locks), exchange_classes.get(cause, Exchange)()
+    if cause == "middleware":
+        app.add_middleware(PassThroughMiddleware)
+    events = []
+
+    async def rows() -> AsyncIterator[str]:
+        try:
+            while True:
+                if cause == "middleware":
+                    await work_like_a_thread(exchange)
+                yield "row"
+        finally:
+            await asyncio.sleep(1)
+            events.append(("saved", (await locks.lock("a").inspect()).held))
+
+    async def export() -> Response:
+        return StreamingResponse(rows())
+
+    async def get_session() -> AsyncIterator[None]:
+        try:
+            yield
+        finally:
+            events.append(("session ended", (await locks.lock("a").inspect()).held))
+
+    dependencies = [Depends(get_session), *([Locked("a")] if is_locked else [])]
+    endpoint = rows if kind == "route" else export
+    app.get("/", dependencies=dependencies, response_class=CsvResponse)(endpoint)
+    with contextlib.suppress(ClientDisconnect):
+        await exchange.run(app)
+    assert events == [("saved", is_locked), ("session ended", is_locked)]
+
+
+@pytest.mark.parametrize("is_locked", [True, False])
+async def test_request_waits_for_a_cleanup_only_for_5_s(
+    locks: LockClient, caplog: pytest.LogCaptureFixture, is_locked: bool
+) -> None:
+    app, cleaned_up = create_app(locks), asyncio.Event()
+
+    async def rows() -> AsyncIterator[str]:
+        try:
+            yield "row"
+        finally:
+            await asyncio.sleep(60)
+            cleaned_up.set()
+
+    @app.get("/", dependencies=[Locked("a")] if is_locked else [])
+    async def export() -> Response:
+        return StreamingResponse(rows())
+
+    started_at = time.monotonic()
+    await SlowExchange().run(app)
+    assert time.monotonic() - started_at == approx_s(5.1)
+    assert ["still cleaning up" in each for each in logged_warnings(caplog)] == [True] * is_locked
+    await cleaned_up.wait()
+
+
+@pytest.mark.usefixtures("no_garbage_collection")
+async def test_generator_of_a_starlette_route_cleans_up_inside_its_request(
+    locks: LockClient,
+) -> None:
+    async def export(request: Request) -> Response:
+        return StreamingResponse(read_rows(locks))
+
+    app = create_app(locks)
+    app.add_route("/", export)
+    await SlowExchange().run(app)
+    assert not (await locks.semaphore("a", permits=1).inspect()).held
+
+
+async def test_request_can_be_cancelled_while_it_waits_for_a_cleanup(locks: LockClient) -> None:
+    app, cleaned_up = create_app(locks), asyncio.Event()
+
+    async def rows() -> AsyncIterator[str]:
+        try:
+            yield "row"
+        finally:
+            await asyncio.sleep(3)
+            cleaned_up.set()
+
+    @app.get("/", dependencies=[Locked("a")])
+    async def export() -> Response:
+        return StreamingResponse(rows())
+
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(SlowExchange().run(app), 1)
+    assert not cleaned_up.is_set()
+    assert not (await locks.lock("a").inspect()).held
+    await cleaned_up.wait()
+
+
+class RowReader:
+    """An application's own iterator around a generator."""
+
+    def __init__(self, rows: AsyncIterator[str], exchange: Exchange) -> None:
+        self._rows = rows
+        self._exchange = exchange
+
+    def __aiter__(self) -> RowReader:
+        return self
+
+    async def __anext__(self) -> str:
+        await asyncio.sleep(0)
+        row = await anext(self._rows)
+        await work_like_a_thread(self._exchange)
+        return row
+
+
+@pytest.mark.usefixtures("no_garbage_collection")
+@pytest.mark.parametrize("is_wrapped", [False, True])
+@pytest.mark.parametrize("reader", ["iterator", "generator", "waiting generator"])
+async def test_disconnect_frees_the_permit_of_a_nested_generator(
+    locks: LockClient, reader: str, is_wrapped: bool
+) -> None:
+    app, exchange = create_app(locks), Exchange()
+    if is_wrapped:
+        app.add_middleware(PassThroughMiddleware)
+
+    async def encode(rows: AsyncIterator[str]) -> AsyncIterator[str]:
+        async for row in rows:
+            await work_like_a_thread(exchange)
+            if reader == "generator":
+                yield row
+            await wait_for_cancellation()
+
+    @app.get("/")
+    async def export() -> Response:
+        rows = read_rows(locks)
+        return StreamingResponse(
+            RowReader(rows, exchange) if reader == "iterator" else encode(rows)
+        )
+
+    await exchange.run(app)
+    assert await (await locks.semaphore("a", permits=1).acquire(wait_timeout=1)).release()
+
+
+@pytest.mark.usefixtures("no_garbage_collection")
+async def test_failed_send_behind_a_middleware_frees_the_permit_of_a_nested_generator(
+    locks: LockClient,
+) -> None:
+    app = create_app(locks)
+    app.add_middleware(PassThroughMiddleware)
+
+    async def encode(rows: AsyncIterator[str]) -> AsyncIterator[str]:
+        async for row in rows:
+            yield row
+            await wait_for_cancellation()
+
+    @app.get("/")
+    async def export() -> Response:
+        return StreamingResponse(encode(read_rows(locks)))
+
+    with contextlib.suppress(OSError):
+        await FailingExchange().run(app)
+    assert await (await locks.semaphore("a", permits=1).acquire(wait_timeout=1)).release()
+
+
+@pytest.mark.realtime
+@pytest.mark.usefixtures("no_garbage_collection")
+@pytest.mark.parametrize("is_wrapped", [False, True])
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_blocking_generator_cleans_up_before_the_commit(
+    locks: LockClient, is_nested: bool, is_wrapped: bool
+) -> None:
+    app, exchange, loop = create_app(locks), Exchange(), asyncio.get_running_loop()
+    if is_wrapped:
+        app.add_middleware(PassThroughMiddleware)
+    events = []
+
+    def rows() -> Iterator[str]:
+        try:
+            while True:
+                asyncio.run_coroutine_threadsafe(exchange.leave(), loop).result()
+                yield "row"
+        finally:
+            events.append("cleanup")
+
+    async def encode() -> AsyncIterator[str]:
+        async for row in iterate_in_threadpool(rows()):
+            yield row
+
+    async def get_session() -> AsyncIterator[None]:
+        yield
+        events.append("commit")
+
+    @app.get("/", dependencies=[Depends(get_session)])
+    async def export() -> Response:
+        return StreamingResponse(encode() if is_nested else rows())
+
+    await exchange.run(app)
+    assert events == ["cleanup", "commit"]
+
+
+async def test_generator_that_the_app_keeps_for_a_reconnect_keeps_its_permit(
+    locks: LockClient,
+) -> None:
+    app, rows = create_app(locks), read_rows(locks)
+
+    @app.get("/")
+    async def export() -> Response:
+        return StreamingResponse(rows)
+
+    await SlowExchange().run(app)
+    await asyncio.sleep(100)
+    assert (await locks.semaphore("a", permits=1).inspect()).held
+    assert await anext(rows) == "row"
+    await rows.aclose()
