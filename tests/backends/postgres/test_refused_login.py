@@ -6,6 +6,7 @@ import asyncio
 import socket
 import ssl
 import struct
+from typing import Any
 
 import pytest
 import trustme
@@ -28,12 +29,24 @@ def refuse_login(listener: socket.socket) -> None:
     with plain.dup() as raw, context.wrap_socket(plain, server_side=True) as tls:
         tls.recv(1024)
         tls.sendall(b"E" + struct.pack("!i", len(REFUSAL) + 4) + REFUSAL)
-        raw.settimeout(HANG_TIMEOUT_S / 2)  # asyncio abandons a TLS shutdown after 30 s.
+        raw.settimeout(HANG_TIMEOUT_S)
         while raw.recv(1024):
             pass
 
 
-async def test_refused_tls_login_closes_its_socket_without_waiting_for_the_server() -> None:
+async def test_refused_tls_login_closes_its_socket_without_waiting_for_the_server(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    loop = asyncio.get_running_loop()
+    connect = loop.create_connection
+    sockets = []
+
+    async def connect_and_record(*arguments: Any, **options: Any) -> Any:
+        transport, protocol = await connect(*arguments, **options)
+        sockets.append(transport.get_extra_info("socket"))
+        return transport, protocol
+
+    monkeypatch.setattr(loop, "create_connection", connect_and_record)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(HANG_TIMEOUT_S)
         server = asyncio.create_task(asyncio.to_thread(refuse_login, listener))
@@ -41,4 +54,5 @@ async def test_refused_tls_login_closes_its_socket_without_waiting_for_the_serve
         async with LockClient.from_url(url, request_timeout=HANG_TIMEOUT_S) as locks:
             with pytest.raises(PermissionDeniedError):
                 await locks.lock("a").inspect()
+        assert [each.fileno() for each in sockets] == [-1]
         await server
