@@ -233,6 +233,33 @@ async def test_generator_that_is_left_at_a_yield_cleans_up_before_the_commit(
     assert events == [("saved", is_locked), ("session ended", is_locked)]
 
 
+async def test_inner_generator_under_aclosing_cleans_up_under_the_lock(locks: LockClient) -> None:
+    app, exchange = create_app(locks), Exchange()
+    app.add_middleware(PassThroughMiddleware)
+    was_held = []
+
+    async def rows() -> AsyncGenerator[str]:
+        try:
+            while True:
+                await work_like_a_thread(exchange)
+                yield "row"
+        finally:
+            await asyncio.sleep(1)
+            was_held.append((await locks.lock("a").inspect()).held)
+
+    async def encode() -> AsyncIterator[str]:
+        async with contextlib.aclosing(rows()) as inner:
+            async for row in inner:
+                yield row
+
+    @app.get("/", dependencies=[Locked("a")])
+    async def export() -> Response:
+        return StreamingResponse(encode())
+
+    await exchange.run(app)
+    assert was_held == [True]
+
+
 @pytest.mark.parametrize("is_locked", [True, False])
 async def test_request_waits_for_a_cleanup_only_for_5_s(
     locks: LockClient, caplog: pytest.LogCaptureFixture, is_locked: bool
