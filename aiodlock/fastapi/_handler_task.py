@@ -5,51 +5,41 @@ by the time the response is sent. A lost lease would have no task to cancel.
 """
 
 import asyncio
-import weakref
-from typing import Any
+from functools import partial
 
 from starlette.types import Scope
 
 from .._core.holding.controller import LeaseController
-from ._compat import run_after_handler
+from .._core.holding.scope import LeaseScope
+from ._compat import is_entering_dependency, run_after_handler
 
 
 class HandlerBlocks:
-    """The blocks that other tasks enter for one request. Create it in the request's task."""
+    """Moves the blocks of a request's dependencies to the task that sends the response."""
 
     def __init__(self, scope: Scope) -> None:
         self._scope: Scope | None = scope
         self._task = asyncio.current_task()
-        # A block needs its task to tell a loss from another cancellation, so keep the task alive.
-        self._tasks: weakref.WeakKeyDictionary[LeaseController, Any] | None = None
 
-    def add(self, controller: LeaseController) -> None:
-        """Note that the current task has entered a block."""
-        task = asyncio.current_task()
-        if self._scope is None or self._task is None or task is self._task:
+    def on_entered(self, controller: LeaseController) -> None:
+        """Handle a block that the request, or a task that it has started, has just entered."""
+        if self._scope is None or asyncio.current_task() is self._task:
             return
-        if controller.loop is not self._task.get_loop():
-            return  # A thread has inherited the request's context variables.
-        if self._tasks is None:
-            self._tasks = weakref.WeakKeyDictionary()
-            run_after_handler(self._scope, self._take_over)
-        self._tasks[controller] = task
+        if is_entering_dependency(self._scope):
+            run_after_handler(self._scope, partial(_take_over, controller, controller.scopes[-1]))
 
     def close(self) -> None:
         """Forget the request, because a task that it started can keep this object for long."""
         self._scope = None
         self._task = None
-        self._tasks = None
 
-    def _take_over(self, error_class: type[BaseException] | None, *_: object) -> None:
-        """Move the blocks of finished tasks to this one, and report a loss that they missed."""
-        if error_class is not None or self._tasks is None:
-            return
-        controllers = [each for each, task in self._tasks.items() if task.done() and each.scopes]
-        for controller in controllers:
-            for block in controller.scopes:
-                if block.task is None or block.task.done():
-                    block.move_to_current_task()
-        for controller in controllers:
-            if controller.cancel_on_loss and controller.lost_reason is not None:
-                raise controller.make_lost_error()
+
+def _take_over(
+    controller: LeaseController, block: LeaseScope, error_class: type | None, *_: object
+) -> None:
+    """Move an open block to the current task, and report a loss that it has missed."""
+    if error_class is not None or block not in controller.scopes:
+        return
+    block.move_to_current_task()
+    if controller.cancel_on_loss and controller.lost_reason is not None:
+        raise controller.make_lost_error()

@@ -3,18 +3,19 @@
 import asyncio
 import contextlib
 import gc
+import sys
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
-from typing import Any
+from typing import Annotated, Any
 
 import anyio
 import pytest
-from fastapi import Depends, Request, Response
+from fastapi import Depends, Response
 from fastapi.concurrency import iterate_in_threadpool, run_in_threadpool
 from fastapi.responses import StreamingResponse
 from starlette.requests import ClientDisconnect
 
-from aiodlock import LockClient, sync
+from aiodlock import Lease, LockClient, sync
 from aiodlock.fastapi import Locked
 from aiodlock.testing import LockServer
 from tests.fastapi.fastapi_apps import PassThroughMiddleware, create_app
@@ -194,11 +195,18 @@ async def work_like_a_thread(exchange: Exchange) -> None:
 
 
 @pytest.mark.usefixtures("no_garbage_collection")
-@pytest.mark.parametrize("is_locked", [True, False])
 @pytest.mark.parametrize("cause", ["middleware", "slow client", "failed send"])
-@pytest.mark.parametrize("kind", ["returned", pytest.param("route", marks=needs_newer_fastapi)])
-async def test_generator_that_is_left_at_a_yield_cleans_up_before_the_commit(
-    locks: LockClient, kind: str, cause: str, is_locked: bool
+@pytest.mark.parametrize("reader", ["direct", "generator", "waiting generator"])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "returned",
+        pytest.param("route", marks=needs_newer_fastapi),
+        pytest.param("lines", marks=needs_newer_fastapi),
+    ],
+)
+async def test_generator_that_is_left_at_a_yield_cleans_up_under_the_lock(
+    locks: LockClient, kind: str, reader: str, cause: str
 ) -> None:
     exchange_classes = {"slow client": SlowExchange, "failed send": FailingExchange}
     app, exchange = create_app(locks), exchange_classes.get(cause, Exchange)()
@@ -214,54 +222,90 @@ async def test_generator_that_is_left_at_a_yield_cleans_up_before_the_commit(
                 yield "row"
         finally:
             await asyncio.sleep(1)
-            events.append(("saved", (await locks.lock("a").inspect()).held))
+            events.append((await locks.lock("a").inspect()).held)
+
+    async def encode() -> AsyncIterator[str]:
+        inner = rows()
+        async for row in inner:
+            if reader == "waiting generator":
+                await asyncio.sleep(1)
+            yield row
+
+    body = rows if reader == "direct" else encode
+
+    async def export() -> Response:
+        return StreamingResponse(body())
+
+    options: dict[str, Any] = {} if kind == "lines" else {"response_class": CsvResponse}
+    app.get("/", dependencies=[Locked("a")], **options)(export if kind == "returned" else body)
+    with contextlib.suppress(ClientDisconnect):
+        await exchange.run(app)
+    assert events == [True]
+
+
+async def test_request_does_not_wait_for_a_generator_that_ignores_its_closing(
+    locks: LockClient,
+) -> None:
+    async def rows() -> AsyncIterator[str]:
+        try:
+            yield "row"
+        finally:
+            yield "done"
 
     async def export() -> Response:
         return StreamingResponse(rows())
 
-    async def get_session() -> AsyncIterator[None]:
+    app, errors = create_app(locks), []
+    app.get("/", dependencies=[Locked("a")])(export)
+    asyncio.get_running_loop().set_exception_handler(
+        lambda _, context: errors.append(str(context["exception"]))
+    )
+    started_at = time.monotonic()
+    await SlowExchange().run(app)
+    assert time.monotonic() - started_at < 1
+    assert errors == ["async generator ignored GeneratorExit"]
+
+
+async def test_complete_stream_does_not_wait_for_a_generator_that_it_abandoned(
+    locks: LockClient,
+) -> None:
+    app, cleaned_up = create_app(locks), asyncio.Event()
+
+    async def search() -> AsyncIterator[str]:
         try:
-            yield
+            yield "row"
         finally:
-            events.append(("session ended", (await locks.lock("a").inspect()).held))
+            await asyncio.sleep(3)
+            cleaned_up.set()
 
-    dependencies = [Depends(get_session), *([Locked("a")] if is_locked else [])]
-    endpoint = rows if kind == "route" else export
-    app.get("/", dependencies=dependencies, response_class=CsvResponse)(endpoint)
-    with contextlib.suppress(ClientDisconnect):
-        await exchange.run(app)
-    assert events == [("saved", is_locked), ("session ended", is_locked)]
-
-
-async def test_inner_generator_under_aclosing_cleans_up_under_the_lock(locks: LockClient) -> None:
-    app, exchange = create_app(locks), Exchange()
-    app.add_middleware(PassThroughMiddleware)
-    was_held = []
-
-    async def rows() -> AsyncGenerator[str]:
-        try:
-            while True:
-                await work_like_a_thread(exchange)
-                yield "row"
-        finally:
-            await asyncio.sleep(1)
-            was_held.append((await locks.lock("a").inspect()).held)
-
-    async def encode() -> AsyncIterator[str]:
-        async with contextlib.aclosing(rows()) as inner:
-            async for row in inner:
-                yield row
+    async def rows() -> AsyncIterator[str]:
+        yield await anext(search())
 
     @app.get("/", dependencies=[Locked("a")])
     async def export() -> Response:
-        return StreamingResponse(encode())
+        return StreamingResponse(rows())
 
-    await exchange.run(app)
-    assert was_held == [True]
+    await Exchange().run(app)
+    assert not cleaned_up.is_set()
+    await cleaned_up.wait()
+
+
+async def test_only_the_first_locked_request_wraps_the_hook_of_the_event_loop(
+    locks: LockClient,
+) -> None:
+    async def endpoint() -> None:
+        hooks.append(sys.get_asyncgen_hooks())
+
+    app, hooks = create_app(locks), [sys.get_asyncgen_hooks()]
+    app.get("/unlocked")(endpoint)
+    app.get("/", dependencies=[Locked("a")])(endpoint)
+    for path in ("/unlocked", "/", "/"):
+        await Exchange(path=path).run(app)
+    assert hooks[0] == hooks[1] != hooks[2] == hooks[3]
 
 
 @pytest.mark.parametrize("is_locked", [True, False])
-async def test_request_waits_for_a_cleanup_only_for_5_s(
+async def test_request_waits_for_a_cleanup_only_under_a_lock_and_for_5_s(
     locks: LockClient, caplog: pytest.LogCaptureFixture, is_locked: bool
 ) -> None:
     app, cleaned_up = create_app(locks), asyncio.Event()
@@ -279,22 +323,9 @@ async def test_request_waits_for_a_cleanup_only_for_5_s(
 
     started_at = time.monotonic()
     await SlowExchange().run(app)
-    assert time.monotonic() - started_at == approx_s(5.1)
+    assert time.monotonic() - started_at == approx_s(5.1 if is_locked else 0.1)
     assert ["still cleaning up" in each for each in logged_warnings(caplog)] == [True] * is_locked
     await cleaned_up.wait()
-
-
-@pytest.mark.usefixtures("no_garbage_collection")
-async def test_generator_of_a_starlette_route_cleans_up_inside_its_request(
-    locks: LockClient,
-) -> None:
-    async def export(request: Request) -> Response:
-        return StreamingResponse(read_rows(locks))
-
-    app = create_app(locks)
-    app.add_route("/", export)
-    await SlowExchange().run(app)
-    assert not (await locks.semaphore("a", permits=1).inspect()).held
 
 
 async def test_request_can_be_cancelled_while_it_waits_for_a_cleanup(locks: LockClient) -> None:
@@ -388,9 +419,10 @@ async def test_failed_send_behind_a_middleware_frees_the_permit_of_a_nested_gene
 @pytest.mark.usefixtures("no_garbage_collection")
 @pytest.mark.parametrize("is_wrapped", [False, True])
 @pytest.mark.parametrize("is_nested", [False, True])
-async def test_blocking_generator_cleans_up_before_the_commit(
+async def test_blocking_generator_cleans_up_between_the_commit_and_the_release(
     locks: LockClient, is_nested: bool, is_wrapped: bool
 ) -> None:
+    """Its cleanup blocks the event loop, so it must not wait for a dependency's connection."""
     app, exchange, loop = create_app(locks), Exchange(), asyncio.get_running_loop()
     if is_wrapped:
         app.add_middleware(PassThroughMiddleware)
@@ -402,7 +434,9 @@ async def test_blocking_generator_cleans_up_before_the_commit(
                 asyncio.run_coroutine_threadsafe(exchange.leave(), loop).result()
                 yield "row"
         finally:
-            events.append("cleanup")
+            events.append(f"cleanup while {leases[0].state}")
+
+    leases = []
 
     async def encode() -> AsyncIterator[str]:
         async for row in iterate_in_threadpool(rows()):
@@ -413,11 +447,55 @@ async def test_blocking_generator_cleans_up_before_the_commit(
         events.append("commit")
 
     @app.get("/", dependencies=[Depends(get_session)])
-    async def export() -> Response:
+    async def export(lease: Annotated[Lease, Locked("a")]) -> Response:
+        leases.append(lease)
         return StreamingResponse(encode() if is_nested else rows())
 
     await exchange.run(app)
-    assert events == ["cleanup", "commit"]
+    assert events == ["commit", "cleanup while held"]
+
+
+@pytest.mark.usefixtures("no_garbage_collection")
+@pytest.mark.parametrize("is_locked", [True, False])
+async def test_cleanup_can_wait_for_the_connection_of_a_dependency(
+    locks: LockClient, is_locked: bool
+) -> None:
+    app, pool = create_app(locks), asyncio.Semaphore(1)
+    saved_at: asyncio.Future[float] = asyncio.Future()
+
+    async def get_connection() -> AsyncIterator[None]:
+        async with pool:
+            yield
+
+    async def rows() -> AsyncIterator[str]:
+        try:
+            yield "row"
+        finally:
+            async with pool:
+                saved_at.set_result(time.monotonic())
+
+    @app.get("/", dependencies=[Depends(get_connection), *([Locked("a")] if is_locked else [])])
+    async def export() -> Response:
+        return StreamingResponse(rows())
+
+    started_at = time.monotonic()
+    await SlowExchange().run(app)
+    assert await saved_at - started_at == approx_s(0.1)
+
+
+async def test_response_that_the_app_keeps_for_a_reconnect_keeps_its_body(
+    locks: LockClient,
+) -> None:
+    app, rows = create_app(locks), read_rows(locks)
+    response = StreamingResponse(rows)
+
+    @app.get("/")
+    async def export() -> Response:
+        return response
+
+    await SlowExchange().run(app)
+    assert response.body_iterator is rows
+    await rows.aclose()
 
 
 async def test_generator_that_the_app_keeps_for_a_reconnect_keeps_its_permit(

@@ -1,0 +1,73 @@
+"""Keeps a request's locks while the async generators of its interrupted stream clean up.
+
+Python passes an abandoned async generator to a hook of the event loop (PEP 525). The loop closes it
+in a new task, which it does not expose. This module observes that hook, and changes nothing.
+"""
+
+import asyncio
+import sys
+import weakref
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, Final
+
+import anyio
+
+from .._core.base.logs import logger
+from .._core.holding.lease import Lease
+from .._core.holding.scope import CLEANUP_GRACE_S
+
+_POLL_INTERVAL_S: Final = 0.005
+_SLOW_CLEANUP: Final = (
+    "The generator of an interrupted stream is still cleaning up after %g s, so it continues "
+    "without lock %r. Move slow work to a task that a dependency waits for."
+)
+
+_observer: Final[ContextVar[ClosingGenerators]] = ContextVar("aiodlock closing generators")
+
+
+class ClosingGenerators:
+    """The async generators that one request has abandoned."""
+
+    def __init__(self) -> None:
+        self._generators: weakref.WeakSet[Any] | None = None
+
+    def observe_current_task(self) -> None:
+        """Note the generators that this task abandons from now on, or any task that it starts.
+
+        That includes the tasks that close them, and so the generators that those were reading.
+        """
+        _observer.set(self)
+        hook = sys.get_asyncgen_hooks().finalizer  # An event loop sets it whenever it starts.
+        if hook is not None and not isinstance(hook, _ObservingHook):
+            sys.set_asyncgen_hooks(finalizer=_ObservingHook(hook))
+
+    def add(self, generator: AsyncGenerator[Any, Any]) -> None:
+        if self._generators is None:
+            self._generators = weakref.WeakSet()
+        self._generators.add(generator)
+
+    async def wait(self, leases: Iterable[Lease]) -> None:
+        """Wait up to 5 s for the cleanup. Warn if it outlasts one of `leases`."""
+        with anyio.move_on_after(CLEANUP_GRACE_S, shield=True):
+            while self._is_any_open():  # noqa: ASYNC110 - there is no event for it
+                await asyncio.sleep(_POLL_INTERVAL_S)
+            return
+        for lease in leases:
+            if lease.is_held:
+                fields = {"lock_name": lease.name}
+                logger.warning(_SLOW_CLEANUP, CLEANUP_GRACE_S, lease.name, extra=fields)
+
+    def _is_any_open(self) -> bool:
+        return any(generator.ag_frame is not None for generator in self._generators or ())
+
+
+@dataclass(frozen=True)
+class _ObservingHook:
+    loop_hook: Callable[[AsyncGenerator[Any, Any]], None]
+
+    def __call__(self, generator: AsyncGenerator[Any, Any]) -> None:
+        if observer := _observer.get(None):
+            observer.add(generator)
+        self.loop_hook(generator)
