@@ -127,4 +127,4 @@ INSPECT = _declare(
 )
 PROBE = _declare("admin/probe", use_eval=True)  # Other scripts need EVAL after NOSCRIPT.
 CALL = _declare("admin/call")
-UPTIME = _declare("admin/uptime", min_reply_length=0)
+HISTORY = _declare("admin/history", min_reply_length=2)

@@ -134,6 +134,19 @@ class LockSnapshot(NamedTuple):
         return max((age for age in ages if age is not None), default=None)
 
 
+class LockHistory(NamedTuple):
+    """What one server knows about why a lock's cooldown may have ended early.
+
+    Attributes:
+        uptime: Seconds since the server started, to within a second, or None if unknown.
+        break_age: Seconds since the cooldown was broken. None after a minute, if it never was, or
+            if an older client broke it.
+    """
+
+    uptime: float | None
+    break_age: float | None
+
+
 class NameListing(NamedTuple):
     """The result of `list_names()`.
 
