@@ -1,10 +1,12 @@
-"""Keeps a request's locks while the async generators of its interrupted stream clean up.
+"""Keeps a request's locks while the async generators that it has abandoned clean up.
 
 Python passes an abandoned async generator to a hook of the event loop (PEP 525). The loop closes it
 in a new task, which it does not expose. This module observes that hook, and changes nothing.
 """
 
 import asyncio
+import itertools
+import math
 import sys
 import weakref
 from collections.abc import AsyncGenerator, Callable, Iterable
@@ -15,12 +17,14 @@ from typing import Any, Final
 import anyio
 
 from .._core.base.logs import logger
+from .._core.base.tasks import wait_shielded
 from .._core.holding.lease import Lease
 from .._core.holding.scope import CLEANUP_GRACE_S
 
+_IMMEDIATE_POLLS: Final = 10  # A cleanup without I/O takes only a few iterations of the event loop.
 _POLL_INTERVAL_S: Final = 0.005
 _SLOW_CLEANUP: Final = (
-    "The generator of an interrupted stream is still cleaning up after %g s, so it continues "
+    "A generator that a request has abandoned is still cleaning up after %g s, so it continues "
     "without lock %r. Move slow work to a task that a dependency waits for."
 )
 
@@ -48,19 +52,29 @@ class ClosingGenerators:
             self._generators = weakref.WeakSet()
         self._generators.add(generator)
 
+    @property
+    def is_any_open(self) -> bool:
+        """Whether one of the generators has not finished its cleanup."""
+        if self._generators is None:
+            return False
+        return any(generator.ag_frame is not None for generator in self._generators)
+
     async def wait(self, leases: Iterable[Lease]) -> None:
-        """Wait up to 5 s for the cleanup. Warn if it outlasts one of `leases`."""
-        with anyio.move_on_after(CLEANUP_GRACE_S, shield=True):
-            while self._is_any_open():  # noqa: ASYNC110 - there is no event for it
-                await asyncio.sleep(_POLL_INTERVAL_S)
-            return
+        """Wait up to 5 s for the cleanup, even if cancelled. Warn if it outlasts a lease."""
+        polling = asyncio.create_task(self._poll(), name="aiodlock generator cleanup")
+        cancellation = await wait_shielded(polling, timeout=math.inf)
         for lease in leases:
-            if lease.is_held:
+            if lease.is_held and self.is_any_open:
                 fields = {"lock_name": lease.name}
                 logger.warning(_SLOW_CLEANUP, CLEANUP_GRACE_S, lease.name, extra=fields)
+        if cancellation is not None:
+            raise cancellation
 
-    def _is_any_open(self) -> bool:
-        return any(generator.ag_frame is not None for generator in self._generators or ())
+    async def _poll(self) -> None:
+        delays = itertools.chain([0] * _IMMEDIATE_POLLS, itertools.repeat(_POLL_INTERVAL_S))
+        with anyio.move_on_after(CLEANUP_GRACE_S):
+            while self.is_any_open:  # noqa: ASYNC110 - there is no event for it
+                await asyncio.sleep(next(delays))
 
 
 @dataclass(frozen=True)

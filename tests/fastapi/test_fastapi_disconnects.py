@@ -266,8 +266,9 @@ async def test_request_does_not_wait_for_a_generator_that_ignores_its_closing(
     assert errors == ["async generator ignored GeneratorExit"]
 
 
-async def test_complete_stream_does_not_wait_for_a_generator_that_it_abandoned(
-    locks: LockClient,
+@pytest.mark.parametrize("is_locked", [True, False])
+async def test_complete_stream_waits_for_a_generator_that_it_abandoned_only_under_a_lock(
+    locks: LockClient, is_locked: bool
 ) -> None:
     app, cleaned_up = create_app(locks), asyncio.Event()
 
@@ -281,13 +282,33 @@ async def test_complete_stream_does_not_wait_for_a_generator_that_it_abandoned(
     async def rows() -> AsyncIterator[str]:
         yield await anext(search())
 
-    @app.get("/", dependencies=[Locked("a")])
+    @app.get("/", dependencies=[Locked("a")] if is_locked else [])
     async def export() -> Response:
         return StreamingResponse(rows())
 
     await Exchange().run(app)
-    assert not cleaned_up.is_set()
+    assert cleaned_up.is_set() == is_locked
     await cleaned_up.wait()
+
+
+async def test_abandoned_generator_without_a_cleanup_does_not_delay_the_release(
+    locks: LockClient,
+) -> None:
+    async def search() -> AsyncIterator[str]:
+        yield "row"
+
+    async def rows() -> AsyncIterator[str]:
+        yield await anext(search())
+
+    app = create_app(locks)
+
+    @app.get("/", dependencies=[Locked("a")])
+    async def export() -> Response:
+        return StreamingResponse(rows())
+
+    started_at = time.monotonic()
+    await Exchange(asgi={"spec_version": "2.4"}).run(app)
+    assert time.monotonic() - started_at == approx_s(0)
 
 
 async def test_only_the_first_locked_request_wraps_the_hook_of_the_event_loop(
@@ -328,7 +349,7 @@ async def test_request_waits_for_a_cleanup_only_under_a_lock_and_for_5_s(
     await cleaned_up.wait()
 
 
-async def test_request_can_be_cancelled_while_it_waits_for_a_cleanup(locks: LockClient) -> None:
+async def test_cancelled_request_keeps_its_lock_until_the_cleanup_ends(locks: LockClient) -> None:
     app, cleaned_up = create_app(locks), asyncio.Event()
 
     async def rows() -> AsyncIterator[str]:
@@ -344,9 +365,8 @@ async def test_request_can_be_cancelled_while_it_waits_for_a_cleanup(locks: Lock
 
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(SlowExchange().run(app), 1)
-    assert not cleaned_up.is_set()
+    assert cleaned_up.is_set()
     assert not (await locks.lock("a").inspect()).held
-    await cleaned_up.wait()
 
 
 class RowReader:
