@@ -1,11 +1,10 @@
-"""Keeps a request's locks while the async generators that it has abandoned clean up.
+"""Keeps a request's locks while the async generators of its interrupted stream clean up.
 
 Python passes an abandoned async generator to a hook of the event loop (PEP 525). The loop closes it
 in a new task, which it does not expose. This module observes that hook, and changes nothing.
 """
 
 import asyncio
-import itertools
 import math
 import sys
 import weakref
@@ -21,10 +20,9 @@ from .._core.base.tasks import wait_shielded
 from .._core.holding.lease import Lease
 from .._core.holding.scope import CLEANUP_GRACE_S
 
-_IMMEDIATE_POLLS: Final = 10  # A cleanup without I/O takes only a few iterations of the event loop.
 _POLL_INTERVAL_S: Final = 0.005
 _SLOW_CLEANUP: Final = (
-    "A generator that a request has abandoned is still cleaning up after %g s, so it continues "
+    "The generator of an interrupted stream is still cleaning up after %g s, so it continues "
     "without lock %r. Move slow work to a task that a dependency waits for."
 )
 
@@ -52,29 +50,24 @@ class ClosingGenerators:
             self._generators = weakref.WeakSet()
         self._generators.add(generator)
 
-    @property
-    def is_any_open(self) -> bool:
-        """Whether one of the generators has not finished its cleanup."""
-        if self._generators is None:
-            return False
-        return any(generator.ag_frame is not None for generator in self._generators)
-
     async def wait(self, leases: Iterable[Lease]) -> None:
-        """Wait up to 5 s for the cleanup, even if cancelled. Warn if it outlasts a lease."""
-        polling = asyncio.create_task(self._poll(), name="aiodlock generator cleanup")
-        cancellation = await wait_shielded(polling, timeout=math.inf)
-        for lease in leases:
-            if lease.is_held and self.is_any_open:
-                fields = {"lock_name": lease.name}
-                logger.warning(_SLOW_CLEANUP, CLEANUP_GRACE_S, lease.name, extra=fields)
-        if cancellation is not None:
+        """If one of `leases` is held, wait up to 5 s for the cleanup, even if cancelled."""
+        held_lease = next((lease for lease in leases if lease.is_held), None)
+        if held_lease is None or not self._is_any_open():
+            return
+        polling = asyncio.create_task(self._poll(held_lease.name), name="aiodlock stream cleanup")
+        if cancellation := await wait_shielded(polling, timeout=math.inf):
             raise cancellation
 
-    async def _poll(self) -> None:
-        delays = itertools.chain([0] * _IMMEDIATE_POLLS, itertools.repeat(_POLL_INTERVAL_S))
+    async def _poll(self, lock_name: str) -> None:
         with anyio.move_on_after(CLEANUP_GRACE_S):
-            while self.is_any_open:  # noqa: ASYNC110 - there is no event for it
-                await asyncio.sleep(next(delays))
+            while self._is_any_open():  # noqa: ASYNC110 - there is no event for it
+                await asyncio.sleep(_POLL_INTERVAL_S)
+            return
+        logger.warning(_SLOW_CLEANUP, CLEANUP_GRACE_S, lock_name, extra={"lock_name": lock_name})
+
+    def _is_any_open(self) -> bool:
+        return any(generator.ag_frame is not None for generator in self._generators or ())
 
 
 @dataclass(frozen=True)

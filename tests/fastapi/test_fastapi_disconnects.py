@@ -14,6 +14,7 @@ from fastapi import Depends, Response
 from fastapi.concurrency import iterate_in_threadpool, run_in_threadpool
 from fastapi.responses import StreamingResponse
 from starlette.requests import ClientDisconnect
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from aiodlock import Lease, LockClient, sync
 from aiodlock.fastapi import Locked
@@ -266,10 +267,10 @@ async def test_request_does_not_wait_for_a_generator_that_ignores_its_closing(
     assert errors == ["async generator ignored GeneratorExit"]
 
 
-@pytest.mark.parametrize("is_locked", [True, False])
-async def test_complete_stream_waits_for_a_generator_that_it_abandoned_only_under_a_lock(
-    locks: LockClient, is_locked: bool
+async def test_complete_stream_does_not_wait_for_a_generator_that_it_abandoned(
+    locks: LockClient,
 ) -> None:
+    """That generator may belong to a detached task, and even wait for the request's lock."""
     app, cleaned_up = create_app(locks), asyncio.Event()
 
     async def search() -> AsyncIterator[str]:
@@ -282,33 +283,13 @@ async def test_complete_stream_waits_for_a_generator_that_it_abandoned_only_unde
     async def rows() -> AsyncIterator[str]:
         yield await anext(search())
 
-    @app.get("/", dependencies=[Locked("a")] if is_locked else [])
-    async def export() -> Response:
-        return StreamingResponse(rows())
-
-    await Exchange().run(app)
-    assert cleaned_up.is_set() == is_locked
-    await cleaned_up.wait()
-
-
-async def test_abandoned_generator_without_a_cleanup_does_not_delay_the_release(
-    locks: LockClient,
-) -> None:
-    async def search() -> AsyncIterator[str]:
-        yield "row"
-
-    async def rows() -> AsyncIterator[str]:
-        yield await anext(search())
-
-    app = create_app(locks)
-
     @app.get("/", dependencies=[Locked("a")])
     async def export() -> Response:
         return StreamingResponse(rows())
 
-    started_at = time.monotonic()
-    await Exchange(asgi={"spec_version": "2.4"}).run(app)
-    assert time.monotonic() - started_at == approx_s(0)
+    await Exchange().run(app)
+    assert not cleaned_up.is_set()
+    await cleaned_up.wait()
 
 
 async def test_only_the_first_locked_request_wraps_the_hook_of_the_event_loop(
@@ -477,8 +458,9 @@ async def test_blocking_generator_cleans_up_between_the_commit_and_the_release(
 
 @pytest.mark.usefixtures("no_garbage_collection")
 @pytest.mark.parametrize("is_locked", [True, False])
-async def test_cleanup_can_wait_for_the_connection_of_a_dependency(
-    locks: LockClient, is_locked: bool
+@pytest.mark.parametrize("holder", ["dependency", "middleware"])
+async def test_cleanup_can_wait_for_a_connection_that_its_request_holds(
+    locks: LockClient, holder: str, is_locked: bool
 ) -> None:
     app, pool = create_app(locks), asyncio.Semaphore(1)
     saved_at: asyncio.Future[float] = asyncio.Future()
@@ -487,6 +469,19 @@ async def test_cleanup_can_wait_for_the_connection_of_a_dependency(
         async with pool:
             yield
 
+    def hold_connection(inner: ASGIApp) -> ASGIApp:
+        async def call(scope: Scope, receive: Receive, send: Send) -> None:
+            async with pool:
+                await inner(scope, receive, send)
+
+        return call
+
+    dependencies = [Locked("a")] if is_locked else []
+    if holder == "middleware":
+        app.add_middleware(hold_connection)
+    else:
+        dependencies.append(Depends(get_connection))
+
     async def rows() -> AsyncIterator[str]:
         try:
             yield "row"
@@ -494,7 +489,7 @@ async def test_cleanup_can_wait_for_the_connection_of_a_dependency(
             async with pool:
                 saved_at.set_result(time.monotonic())
 
-    @app.get("/", dependencies=[Depends(get_connection), *([Locked("a")] if is_locked else [])])
+    @app.get("/", dependencies=dependencies)
     async def export() -> Response:
         return StreamingResponse(rows())
 
