@@ -110,7 +110,7 @@ async def test_break_lock_ends_the_cooldown(locks: LockClient, redis: Redis) -> 
     assert await lock.break_lock(fencing_token=lease.fencing_token) is True
     async with await asyncio.wait_for(waiting, 0.003):
         pass
-    assert await is_clean(redis)
+    assert await is_clean(redis, ignore_tombstones=True)  # The break leaves one.
 
 
 async def test_task_can_wait_for_its_own_cooldown(locks: LockClient) -> None:
