@@ -15,14 +15,20 @@ from ._compat import is_entering_dependency, run_after_handler
 
 
 class HandlerBlocks:
-    """Moves the blocks of a request's dependencies to the task that sends the response."""
+    """Moves the blocks of a request's dependencies to the task that sends the response.
+
+    Attributes:
+        was_any_entered: Whether the request has entered any block, in any task or thread.
+    """
 
     def __init__(self, scope: Scope) -> None:
         self._scope: Scope | None = scope
         self._task = asyncio.current_task()
+        self.was_any_entered = False
 
     def on_entered(self, controller: LeaseController) -> None:
         """Handle a block that the request, or a task that it has started, has just entered."""
+        self.was_any_entered = True
         if self._scope is None or asyncio.current_task() is self._task:
             return
         if is_entering_dependency(self._scope):

@@ -498,19 +498,51 @@ async def test_cleanup_can_wait_for_a_connection_that_its_request_holds(
     assert await saved_at - started_at == approx_s(0.1)
 
 
+@pytest.mark.parametrize("exchange_class", [SlowExchange, FailingExchange])
 async def test_response_that_the_app_keeps_for_a_reconnect_keeps_its_body(
-    locks: LockClient,
+    locks: LockClient, exchange_class: type[Exchange]
 ) -> None:
-    app, rows = create_app(locks), read_rows(locks)
-    response = StreamingResponse(rows)
+    async def rows() -> AsyncIterator[str]:
+        yield "a"
+        yield "b"
+
+    app, response = create_app(locks), StreamingResponse(rows())
 
     @app.get("/")
     async def export() -> Response:
         return response
 
-    await SlowExchange().run(app)
-    assert response.body_iterator is rows
-    await rows.aclose()
+    with contextlib.suppress(ClientDisconnect):
+        await exchange_class().run(app)
+    reconnect = Exchange()
+    await reconnect.run(app)
+    assert reconnect.body == b"b"
+
+
+@pytest.mark.realtime
+@pytest.mark.usefixtures("no_garbage_collection")
+@pytest.mark.parametrize("client", ["async", "blocking"])
+async def test_failed_send_frees_the_permit_even_if_its_error_is_kept(
+    server: LockServer, locks: LockClient, client: str
+) -> None:
+    def read_blocking() -> Iterator[str]:
+        with blocking.semaphore("a", permits=1):
+            yield "row"
+
+    async def is_free() -> bool:
+        return not (await locks.semaphore("a", permits=1).inspect()).held
+
+    app = create_app(locks)
+
+    @app.get("/")
+    async def export() -> Response:
+        return StreamingResponse(read_rows(locks) if client == "async" else read_blocking())
+
+    with sync.LockClient.from_url(server.url, request_timeout=HANG_TIMEOUT_S) as blocking:
+        with pytest.raises(ClientDisconnect) as raised:
+            await FailingExchange().run(app)
+        await wait_until(is_free)
+        assert raised.value.__traceback__ is not None
 
 
 async def test_generator_that_the_app_keeps_for_a_reconnect_keeps_its_permit(
