@@ -1,8 +1,7 @@
 """Follows a streamed response, and frees its generator if the response ends early.
 
-Starlette does not close a generator that it stops reading. Python does so once nothing refers to
-the generator, but AnyIO leaves the stream's cancellation in a reference cycle. Through its
-traceback, the generator would keep its locks until the next full garbage collection.
+AnyIO leaves the stream's cancellation in a reference cycle. Through its traceback, the generator
+would keep its locks until the next full garbage collection.
 
 This module only drops references, because the application may have kept the generator for a client
 that reconnects. It does so after the dependencies have exited, because the generator's cleanup may
@@ -15,11 +14,12 @@ import traceback
 
 from starlette.types import Message, Send
 
-from ._compat import StreamSource, find_stream_source
+from ..._core.holding.controller import on_block_entered
+from .source import StreamSource, find_stream_source
 
 
 class Stream:
-    """The response that passes through one middleware.
+    """The response that passes through one middleware. Create it in the task of the request.
 
     Attributes:
         unfinished_status: The status of a response that has started but not ended, or else None.
@@ -29,6 +29,8 @@ class Stream:
         self._send = send
         self._source: StreamSource | None = None
         self.unfinished_status: int | None = None
+        self._blocks = _BlockTracker()
+        on_block_entered.set(self._blocks.on_entered)
 
     async def send(self, message: Message) -> None:
         """Pass a message on."""
@@ -41,7 +43,7 @@ class Stream:
             self.unfinished_status = None
             self._source = None
 
-    def free_generator(self, *, has_taken_lock: bool) -> None:
+    def free_generator(self) -> None:
         """Drop the framework's references to the generator of an unfinished stream."""
         source, self._source = self._source, None
         if source is None:
@@ -49,10 +51,19 @@ class Stream:
         _clear_frames_of_cancellation(source.get_cancellation())
         error = sys.exception()
         _clear_frames_of_cancellation(error)  # The stream may have run in this task.
-        if error is not None and has_taken_lock:
+        if error is not None and self._blocks.was_any_entered:
             # The error's traceback refers to the response. The application may have kept that too,
             # so change it only if a lock is at stake.
             source.drop_body()
+
+
+class _BlockTracker:
+    """Notes whether a request has entered any lock's block, in any task or thread."""
+
+    was_any_entered = False
+
+    def on_entered(self, _controller: object) -> None:
+        self.was_any_entered = True
 
 
 def _clear_frames_of_cancellation(error: BaseException | None) -> None:

@@ -15,10 +15,10 @@ from typing import Any, Final
 
 import anyio
 
-from .._core.base.logs import logger
-from .._core.base.tasks import wait_shielded
-from .._core.holding.lease import Lease
-from .._core.holding.scope import CLEANUP_GRACE_S
+from ..._core.base.logs import logger
+from ..._core.base.tasks import wait_shielded
+from ..._core.holding.lease import Lease
+from ..._core.holding.scope import CLEANUP_GRACE_S
 
 _POLL_INTERVAL_S: Final = 0.005
 _SLOW_CLEANUP: Final = (

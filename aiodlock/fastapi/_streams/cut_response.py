@@ -6,7 +6,7 @@ afterward. The innermost middleware sees the failure first, so the outermost can
 
 from starlette.types import Message, Send
 
-from .._core.errors import LockError
+from ..._core.errors import LockError
 
 
 class ResponseEnd:
