@@ -5,6 +5,7 @@ in a new task, which it does not expose. This module observes that hook, and cha
 """
 
 import asyncio
+import itertools
 import math
 import sys
 import weakref
@@ -19,8 +20,9 @@ from ..._core.base.logs import logger
 from ..._core.base.tasks import wait_shielded
 from ..._core.holding.lease import Lease
 from ..._core.holding.scope import CLEANUP_GRACE_S
+from ..._core.options import Backoff, compute_delay
 
-_POLL_INTERVAL_S: Final = 0.005
+_POLL_BACKOFF: Final = Backoff(initial=0.005, factor=1.2, maximum=0.1, jitter=0)
 _SLOW_CLEANUP: Final = (
     "The generator of an interrupted stream is still cleaning up after %g s, so it continues "
     "without lock %r. Move slow work to a task that a dependency waits for."
@@ -61,9 +63,10 @@ class ClosingGenerators:
 
     async def _poll(self, lock_name: str) -> None:
         with anyio.move_on_after(CLEANUP_GRACE_S):
-            while self._is_any_open():  # noqa: ASYNC110 - there is no event for it
-                await asyncio.sleep(_POLL_INTERVAL_S)
-            return
+            for attempt in itertools.count():  # There is no event to wait for.
+                if not self._is_any_open():
+                    return
+                await asyncio.sleep(compute_delay(_POLL_BACKOFF, attempt))
         logger.warning(_SLOW_CLEANUP, CLEANUP_GRACE_S, lock_name, extra={"lock_name": lock_name})
 
     def _is_any_open(self) -> bool:
