@@ -127,8 +127,8 @@ def make_app(locks: LockClient, hint: Any, place: str = "handler") -> FastAPI:
         case "handler":
             app.get("/{item}")(take)
         case "included":
-            router.get("/{item}")(do_nothing)
-            app.include_router(router, dependencies=[Depends(take)])
+            router.get("/")(do_nothing)
+            app.include_router(router, prefix="/{item}", dependencies=[Depends(take)])
         case "websocket":
             router.websocket("/{item}")(take)
             app.include_router(router)
