@@ -241,3 +241,14 @@ async def test_task_may_wait_for_a_permit_that_another_holder_will_free(
 def is_timeout(error: Any) -> bool:
     """Starlette wraps an error that has a handler, but comes after the response."""
     return isinstance(error.__cause__ or error, LockTimeoutError)
+
+
+@pytest.mark.parametrize("wait_timeout", [None, 2])
+async def test_task_that_waits_to_write_beside_other_readers_gets_a_deadlock_error(
+    locks: LockClient, make_client: MakeClient, wait_timeout: float | None
+) -> None:
+    app = make_app_that_awaits_a_task(locks, KINDS["read"], locks.write_lock("item"), wait_timeout)
+    other = make_client()
+    async with other.read_lock("item", ttl=10), other.read_lock("item", ttl=100):
+        with raises_deadlock():
+            await get(app, "/")
