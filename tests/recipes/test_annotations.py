@@ -87,5 +87,5 @@ async def test_declared_signature_is_respected(locks):
     async def charge(*args):
         return args
 
-    charge.__signature__ = inspect.signature(lambda order: None)
+    charge.__signature__ = inspect.signature(lambda order: order)
     assert await locks.locked("a:{order}")(charge)(1) == (1,)
