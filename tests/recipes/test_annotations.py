@@ -89,3 +89,11 @@ async def test_declared_signature_is_respected(locks):
 
     charge.__signature__ = inspect.signature(lambda order: order)
     assert await locks.locked("a:{order}")(charge)(1) == (1,)
+
+
+async def test_name_function_evaluates_no_annotation(locks):
+    def name_order(order: load_model(), *, fee: load_model()):
+        return f"a:{order}"
+
+    assert await locks.locked(name_order)(make_function())() == 3
+    assert not evaluations
