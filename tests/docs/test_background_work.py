@@ -29,7 +29,8 @@ async def instances(server, tmp_path):
     async with AsyncExitStack() as stack:
         started = []
         for _ in range(2):
-            process = PythonProcess("-m", "uvicorn", "app:app", "--port", "0", cwd=tmp_path)
+            options = ("--port", "0", "--timeout-graceful-shutdown", "1")
+            process = PythonProcess("-m", "uvicorn", "app:app", *options, cwd=tmp_path)
             await stack.enter_async_context(process)
             url = f"http://127.0.0.1:{await read_port(process)}"
             http = httpx2.AsyncClient(base_url=url, timeout=HANG_TIMEOUT_S)
@@ -66,6 +67,16 @@ async def test_lock_is_held_until_the_cleanup_has_ended(instances, locks, tmp_pa
     assert (await second.http.delete(f"/deployments/{run_id}")).json() is False
     assert (f"stopped {run_id}" in first.process.lines) == ("stop" in events)
     assert "Traceback" not in first.process.output
+
+
+@pytest.mark.deep
+async def test_open_stream_does_not_hold_up_the_cleanup_at_shutdown(instances, tmp_path):
+    first, _ = instances
+    (tmp_path / "finish").touch()
+    run_id = (await start(first)).json()
+    async with first.http.stream("GET", "/users/7/log"):
+        first.process.process.send_signal(signal.SIGTERM)
+        await first.process.expect_line(f"cleaned up {run_id}")
 
 
 @pytest.mark.deep

@@ -1,6 +1,7 @@
 """A rejected request does not keep its lock, and an app does not start with an ignored lock."""
 
 from collections.abc import AsyncIterator
+from datetime import UTC, datetime
 from functools import partial
 from typing import Annotated, Any
 
@@ -179,3 +180,54 @@ async def test_lock_that_takes_effect_is_accepted(locks: LockClient, hint: Any) 
     app.mount("/old/prefix", app)  # The check must not follow this cycle forever.
     await exchange.run(app)
     assert exchange.was_held
+
+
+def test_alias_that_only_a_type_checker_can_evaluate_does_not_stop_the_app():
+    class Repository: ...  # As if it were generic only in its stubs.
+
+    type Users = Repository[int]
+    app = create_app(LockClient.from_url("memory://"))
+
+    @app.get("/")
+    async def handler(users: Annotated[Users, Depends(do_nothing)]): ...
+
+    with TestClient(app) as client:
+        assert client.get("/").status_code == 200
+
+
+def test_class_that_a_test_has_replaced_does_not_stop_the_app(monkeypatch):
+    app = create_app(LockClient.from_url("memory://"))
+
+    @app.get("/")
+    async def handler(mailer: "Annotated[WatchingExchange | None, Depends(do_nothing)]"): ...  # noqa: UP037
+
+    monkeypatch.setitem(globals(), "WatchingExchange", lambda: None)
+    with TestClient(app) as client:
+        assert client.get("/").status_code == 200
+
+
+def test_ignored_lock_is_found_in_a_mounted_router():
+    app, router = create_app(LockClient.from_url("memory://")), APIRouter()
+
+    @router.get("/")
+    async def handler(lease: Annotated[Lease, Locked("a"), Locked("b")]): ...
+
+    app.mount("/inner", router)
+    with pytest.raises(TypeError, match="would lock nothing"):
+        TestClient(app).get("/inner/")
+
+
+async def test_rolling_deployment_can_take_the_old_and_the_new_name_of_a_time(locks):
+    def get_slot(at: datetime) -> str:
+        return f"slot-v2:{at.astimezone(UTC)}"
+
+    async def book(at: datetime): ...
+
+    app = create_app(locks)
+    both = [Locked("slot:{at!s}", wait_timeout=0), Locked(get_slot, wait_timeout=0)]
+    app.post("/{at}", dependencies=both)(book)
+    async with asgi_client(app) as http:
+        for name in ("slot:2027-03-01 10:00:00+02:00", "slot-v2:2027-03-01 08:00:00+00:00"):
+            async with locks.lock(name):
+                assert (await http.post("/2027-03-01T10:00:00+02:00")).status_code == 423
+        assert (await http.post("/2027-03-01T10:00:00+02:00")).status_code == 200
