@@ -10,7 +10,6 @@ from redis.crc import key_slot
 from aiodlock import ServerUnreachableError
 from aiodlock._backends.redis.script_calls import ScriptCall
 from tests.support.internals import _keys
-from tests.support.proxy import ChaosProxy
 from tests.support.redis.grace import PROMOTION_GRACE_PERIOD_S
 from tests.support.virtual.redis import VirtualServer
 from tests.support.virtual.sentinel import has_granted
@@ -152,18 +151,18 @@ async def test_moved_redirect_to_a_cluster_replica(make_client, server, virtual_
 
 
 async def test_ask_redirect(make_client, server, virtual_loop):
+    """The importing node has just been promoted, and lacks the second holder of a semaphore."""
     server.cluster_ports = [server.port]
     locks = make_client(server.url.replace("redis", "redis+cluster"))
-    await warm_up(locks)
-    importer = VirtualServer(virtual_loop)
-    importer.promote()
-    async with ChaosProxy(importer.port) as proxy:
-        server.script_error = redirect_to(proxy, "ASK")
-        with pytest.raises(ServerUnreachableError):
-            await locks.lock("a").acquire(wait_timeout=1)
-        assert proxy.connections
-        assert await read_lock(importer) is None
-        server.script_error = None
+    semaphore, importer = locks.semaphore("a", permits=2), VirtualServer(virtual_loop)
+    async with semaphore:
+        importer.data.dbs[0].update(server.save())
+        importer.promote()
+        async with semaphore:
+            server.script_error = redirect_to(importer, "ASK")
+            lease = await semaphore.try_acquire()
+            server.script_error = None
+            assert lease is None
 
 
 @pytest.mark.parametrize("kind", ["lock", "write_lock"])

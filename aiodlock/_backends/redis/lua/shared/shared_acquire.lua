@@ -14,7 +14,8 @@
 --                   "+<owner token>" marks a writer that was downgraded to a reader.
 -- ARGV:
 --   token, ttl_str, waiter_ttl_str and channel_prefix, as in acquire.lua
---   downgrade_flag  optional: "r" if the caller is a writer that was downgraded to a reader
+--   flag            optional: "r" if the caller is a writer that was downgraded to a reader, or
+--                   "g" to admit no one beside the current holders
 --
 -- Returns:
 --   {1, fencing token, remaining ms, 1 if the caller already held the lock else 0}
@@ -34,9 +35,9 @@
 local lock_key, counter_key, queue_key, alive_key = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local grants_key = KEYS[5]
 local token, ttl_str, waiter_ttl_str, channel_prefix = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
-local downgrade_flag = ARGV[5]
+local flag = ARGV[5]
 local ttl_ms = tonumber(ttl_str)
-local is_downgraded = downgrade_flag == 'r'
+local is_downgraded = flag == 'r'
 
 -- include parts/clock
 -- include parts/fencing_counter
@@ -108,6 +109,10 @@ end
 
 -- include parts/enqueue
 -- include shared/parts/shared_admit
+
+if flag == 'g' then
+  has_room_for = function() return false end
+end
 
 local function wrong_type_error()
   return redis.error_reply('WRONGTYPE The key holds a different type of lock')
