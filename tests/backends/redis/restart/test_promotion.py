@@ -8,8 +8,7 @@ from redis.asyncio import Redis
 from redis.crc import key_slot
 
 from aiodlock import ServerUnreachableError
-from aiodlock._backends.redis.script_calls import ScriptCall
-from tests.support.internals import _keys
+from tests.support.internals import ScriptCall, _keys
 from tests.support.redis.grace import PROMOTION_GRACE_PERIOD_S
 from tests.support.virtual.redis import VirtualServer
 from tests.support.virtual.sentinel import has_granted
