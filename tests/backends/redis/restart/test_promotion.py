@@ -8,6 +8,7 @@ from redis.asyncio import Redis
 from redis.crc import key_slot
 
 from aiodlock import ServerUnreachableError
+from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
 from tests.support.internals import ScriptCall, _keys
 from tests.support.redis.grace import PROMOTION_GRACE_PERIOD_S
 from tests.support.virtual.redis import VirtualServer
@@ -128,6 +129,7 @@ async def test_separate_connection_beside_an_unresponsive_one(
         replica.restart()
 
 
+@REQUIRES_CLUSTER_SUPPORT
 async def test_shared_connection_to_a_cluster_replica(make_client, server, proxy, virtual_loop):
     server.cluster_ports = [proxy.port]
     locks = make_client(proxy.url.replace("redis", "redis+cluster"))
@@ -139,6 +141,7 @@ async def test_shared_connection_to_a_cluster_replica(make_client, server, proxy
     await assert_granted_after_grace_period(locks, replica)
 
 
+@REQUIRES_CLUSTER_SUPPORT
 async def test_moved_redirect_to_a_cluster_replica(make_client, server, virtual_loop):
     server.cluster_ports = [server.port]
     locks = make_client(server.url.replace("redis", "redis+cluster"))
@@ -149,6 +152,7 @@ async def test_moved_redirect_to_a_cluster_replica(make_client, server, virtual_
     await assert_granted_after_grace_period(locks, replica)
 
 
+@REQUIRES_CLUSTER_SUPPORT
 async def test_ask_redirect(make_client, server, virtual_loop):
     """The importing node has just been promoted, and lacks the second holder of a semaphore."""
     server.cluster_ports = [server.port]
@@ -165,7 +169,9 @@ async def test_ask_redirect(make_client, server, virtual_loop):
 
 
 @pytest.mark.parametrize("kind", ["lock", "write_lock"])
-@pytest.mark.parametrize("path", ["shared", "hedged", "ASK"])
+@pytest.mark.parametrize(
+    "path", ["shared", "hedged", pytest.param("ASK", marks=REQUIRES_CLUSTER_SUPPORT)]
+)
 async def test_release_hands_no_lock_off(make_client, server, proxy, virtual_loop, kind, path):
     server.cluster_ports = [proxy.port] if path == "ASK" else []
     scheme = "redis+cluster" if path == "ASK" else "redis"
