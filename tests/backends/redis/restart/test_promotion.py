@@ -213,7 +213,7 @@ def test_spare_connection_carries_no_call_that_can_grant():
 async def test_writable_replica_grants_no_lock(make_client, server, monkeypatch):
     read_info = server.read_info
     monkeypatch.setattr(server, "read_info", lambda part: read_info(part) + b"role:slave\r\n")
-    with pytest.raises(ServerUnreachableError, match="replica"):
+    with pytest.raises(ServerUnreachableError, match="the server is a replica"):
         await make_client().lock("a").try_acquire()
     assert await read_lock(server) is None
 
