@@ -92,6 +92,26 @@ async def test_holder_keeps_its_lock_if_a_replica_replaces_a_silent_primary_at_o
         await lease.extend()
 
 
+async def test_holder_keeps_its_lock_on_a_server_that_does_not_report_its_promotion(
+    make_client, server, proxy, virtual_loop, monkeypatch
+):
+    """Like Dragonfly, the replica has a `run_id`, but no `second_repl_offset`."""
+    locks, rival = make_client(proxy.url), make_client(proxy.url)
+    replica = VirtualServer(virtual_loop)
+    read_info = replica.read_info
+    monkeypatch.setattr(
+        replica, "read_info", lambda part: read_info(part).replace(b"second_repl_", b"other_")
+    )
+    await warm_up(rival)
+    replica.data.dbs[0].update(server.save())  # It has the earlier grant, but misses the next.
+    await asyncio.sleep(1)
+    async with locks.lock("a") as lease:
+        proxy.server_port = replica.port
+        proxy.kill_connections()
+        assert await rival.lock("a").try_acquire() is None
+        await lease.extend()
+
+
 async def test_shared_connection(make_client, proxy, virtual_loop):
     locks = make_client(proxy.url)
     await warm_up(locks)
