@@ -1,4 +1,4 @@
-"""Run the generator from the page on cancellation with consumers that stop early or lose it."""
+"""Run the generator from the page on generators with consumers that stop early or lose it."""
 
 import asyncio
 from contextlib import aclosing, closing
@@ -12,7 +12,7 @@ from tests.support.processes.base import extract_code_blocks, run_source
 
 @pytest.mark.parametrize("wrap", [asyncio.ensure_future, lambda step: step], ids=["task", "plain"])
 async def test_generator_releases_when_closed_and_reports_a_loss(locks: LockClient, wrap) -> None:
-    (source,) = extract_code_blocks("primitives/cancellation.md", "## Generators")
+    (source,) = extract_code_blocks("how-to/generators-and-subprocesses.md", "## Generators")
     definition, _, _ = source.partition("async with aclosing")
     answer = run_source(definition, locks=locks)["answer"]
     async with aclosing(answer()) as words:
