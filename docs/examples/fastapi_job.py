@@ -10,10 +10,8 @@ Usage:
 To start a single instance against your own server, run `uvicorn fastapi_job:app`.
 """
 
-import asyncio
 import contextlib
 import os
-import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -32,21 +30,11 @@ async def clean_up(lease: Lease) -> None:
     print(f"Process {os.getpid()} ran the job with token {lease.fencing_token}", flush=True)
 
 
-def stop_on_failure(job: asyncio.Task[None]) -> None:
-    if not job.cancelled() and job.exception():
-        signal.raise_signal(signal.SIGTERM)  # Shut the server down.
-
-
 @contextlib.asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
-    async with locks:
-        job = asyncio.create_task(locks.run_job("clean-up", clean_up, every=1))
-        job.add_done_callback(stop_on_failure)
+    async with locks, locks.job_group() as jobs:
+        await jobs.start("clean-up", clean_up, every=1)
         yield
-        job.cancel()
-        await asyncio.wait([job])
-        if not job.cancelled():
-            job.result()  # Raise the job's exception.
 
 
 app = FastAPI(lifespan=lifespan)

@@ -16,7 +16,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from typing import TextIO
 
 from aiodlock import Lease, LockClient
@@ -30,10 +29,14 @@ async def serve(name: str) -> None:
         print(f"{name} ran the job with token {lease.fencing_token}", flush=True)
         await asyncio.sleep(0.1)  # Do the work here.
 
+    # Set an event, because cancelling this task would also cancel a run in progress.
+    stopping = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
+
     url = os.environ.get("AIODLOCK_URL", "redis://localhost:6379")
-    async with LockClient.from_url(url) as locks, asyncio.TaskGroup() as tasks:
-        job = tasks.create_task(locks.run_job("clean-up", clean_up, every=1))
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, job.cancel)
+    async with LockClient.from_url(url) as locks, locks.job_group() as jobs:
+        await jobs.start("clean-up", clean_up, every=1)
+        await stopping.wait()
     print(f"{name} stopped", flush=True)
 
 
@@ -62,7 +65,6 @@ def main() -> None:
         for name, instance in instances.items():
             for _ in range(2):
                 print_until(output, f"{name} ran the job")
-            time.sleep(0.5)  # Stop the instance between two runs.
             instance.terminate()
             print_until(output, f"{name} stopped")
             instance.wait()
