@@ -23,6 +23,7 @@ from aiodlock import (
     run_in_thread,
 )
 from tests.support.cancellation import cancel_at_every_step
+from tests.support.leaks import capture_loop_errors
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
 from tests.support.recorder import RecordingObserver
 from tests.support.redis.keys import leftover_keys
@@ -261,7 +262,7 @@ async def test_abandoned_block_cancels_its_jobs(locks):
             await jobs.start("n", work, **EVERY)
             await asyncio.Event().wait()
 
-    with mock.patch.object(asyncio.get_running_loop(), "call_exception_handler", lambda _: None):
+    with capture_loop_errors():  # asyncio reports the destroyed task.
         task = asyncio.create_task(serve())
         await asyncio.sleep(1)
         del task
@@ -335,7 +336,7 @@ async def test_later_error_is_logged_and_retried_with_backoff(make_client, redis
     work = Work(0 if schedule else 600)
     observer = RecordingObserver()
     attempts = []
-    observer.not_acquired = lambda event: attempts.append(time.monotonic())
+    observer.not_acquired = lambda _: attempts.append(time.monotonic())
     async with make_client(observer=observer).job_group() as jobs:
         await jobs.start("n", work, **schedule)
         await asyncio.sleep(0.5)
@@ -538,7 +539,7 @@ async def test_group_can_be_entered_again_but_not_twice_at_once(locks):
         {"ttl": -1},
         {"ttl": 10, "max_hold": 5},
     ],
-    ids=lambda arguments: "+".join(arguments),
+    ids="+".join,
 )
 async def test_start_rejects_what_run_job_rejects_under_its_own_name(locks, arguments):
     arguments = {"name": "n", "work": Work(), **arguments}
