@@ -1,0 +1,252 @@
+"""Releaser, which sends the release of one lease, has it repeated, and interprets the response.
+
+By the time a release is sent, `LeaseController` has already marked the lease as released.
+
+A release is repeated at two levels:
+
+1. The backend repeats a request that gets no response, until `request_timeout` has elapsed.
+2. If the release still fails, is denied, or its caller is cancelled, `Cleanup` takes over and
+   repeats it in the background (see `cleanup.py`). A cancelled caller waits up to 1 s for the first
+   of those attempts.
+
+Any other response from the server is final, and means one of these:
+
+    Response                                Meaning
+    --------------------------------------  --------------------------------------------------------
+    Lease removed, or its cooldown started  The release is confirmed.
+    No lease found by the first request     The lease was already lost. Past its deadline, though,
+                                            it may have expired in flight, so no loss is reported.
+    No lease found by a repeated request    The release is unconfirmed, because an earlier request
+                                            may have removed the lease. The lease counts as lost
+                                            only if `overlap.py` finds proof.
+"""
+
+import asyncio
+import functools
+from collections.abc import Awaitable, Callable
+from typing import Final, Protocol
+
+from ..base.logs import logger
+from ..base.tasks import CLEANUP_TIMEOUT_S, wait_shielded
+from ..errors import PermissionDeniedError, TransientError
+from ..interface import tokens
+from ..interface.backend import Backend
+from ..interface.messages import Acquisition, NotOwned, ReleaseResult
+from ..options import ResolvedOptions
+from .cleanup import Cleanup
+from .overlap import proves_overlap
+from .state import LeaseStateMachine
+
+type _ReleaseFunction = Callable[..., Awaitable[ReleaseResult]]
+
+_UNCONFIRMED: Final = (
+    "The release of lock %r is unconfirmed: the request had to be repeated, and then found the "
+    "lease gone. Either the first request released the lock, or the lease was lost while in use"
+)
+
+
+class RuntimeForReleaser(Protocol):
+    """The part of `ClientRuntime` that a releaser uses."""
+
+    backend: Backend
+
+    def get_cleanup(self, name: str) -> Cleanup:
+        """Return the `Cleanup` that sends a lock's background releases."""
+
+
+class LeaseForReleaser(Protocol):
+    """The part of `LeaseController` that a releaser uses."""
+
+    name: str
+    token: str
+    acquisition: Acquisition
+    options: ResolvedOptions
+    fencing_token: int | None
+    acquired_at: float
+    released_at: float
+    is_finished: bool
+
+    @property
+    def log_fields(self) -> dict[str, object]:
+        """The extra attributes of log records about this lease."""
+
+    def mark_finished(self) -> None:
+        """Record that the server has nothing left to remove."""
+
+    def mark_lost_before_release(self, current_value: str | None) -> None:
+        """Mark a released lease as lost, because the server no longer had it."""
+
+
+class Releaser:
+    """Removes one lease from the server.
+
+    The lease's controller owns the releaser, and passes itself to each call. Storing it here would
+    form a reference cycle, and leave every lease to the garbage collector.
+
+    Args:
+        runtime: Provides the backend and the `Cleanup`.
+        machine: The lease's state, which the releaser only reads.
+    """
+
+    def __init__(self, runtime: RuntimeForReleaser, machine: LeaseStateMachine) -> None:
+        self._runtime = runtime
+        self._machine = machine
+
+        # These change what is sent.
+        self._cooldown_until: float | None = None
+        self._override: _ReleaseFunction | None = None
+
+        # These record what has happened so far.
+        self.is_confirmed = False  # Whether the server reported removing the lease.
+        self._calls_in_progress = 0  # Several tasks can call `release` at once.
+        self._is_repeat_expected = False  # Whether a cancellation has discarded a response.
+        self._was_reported_as_unconfirmed = False
+
+    def set_cooldown(self, until: float) -> None:
+        """Keep the lock unavailable after its release, until `until` on the local clock."""
+        self._cooldown_until = until
+
+    def override(self, release: _ReleaseFunction | None) -> None:
+        """Call `release` instead of `Backend.release`, or stop doing so if it is None."""
+        self._override = release
+
+    # Sending and repeating
+
+    async def release(
+        self, lease: LeaseForReleaser, watchdog_task: asyncio.Task[None] | None
+    ) -> ReleaseResult:
+        """Release the lease. If the request is cancelled or fails, retry it in the background.
+
+        If the watchdog's task was cancelled because this was its last lease, also wait for it.
+        """
+        released = None
+        self._calls_in_progress += 1
+        try:
+            released = await self._send(lease)
+            if watchdog_task is not None and not watchdog_task.done():
+                await asyncio.wait((watchdog_task,))
+            return released
+        except (TransientError, PermissionDeniedError) as error:
+            self._add_to_cleanup(lease, error)
+            raise
+        except asyncio.CancelledError:
+            if not lease.is_finished:
+                self._is_repeat_expected = True
+                first_result = self._add_to_cleanup(lease)
+                await wait_shielded(first_result, timeout=CLEANUP_TIMEOUT_S)
+                if first_result.done():
+                    released = first_result.result()
+            raise
+        finally:
+            self._calls_in_progress -= 1
+            self._report(lease, released)
+
+    def release_in_background(
+        self, lease: LeaseForReleaser
+    ) -> asyncio.Future[ReleaseResult | None]:
+        """Leave the request to `Cleanup.add`, and return that call's future."""
+        result = self._add_to_cleanup(lease)
+        result.add_done_callback(lambda _: self._report(lease, result.result()))
+        return result
+
+    async def send_instead(
+        self, lease: LeaseForReleaser, request: Awaitable[NotOwned | None]
+    ) -> NotOwned | None:
+        """Await a request that takes the place of the release. It is not repeated if it fails."""
+        try:
+            not_owned = await request
+        except asyncio.CancelledError:
+            self._is_repeat_expected = True
+            raise
+        if not_owned is not None:
+            return not_owned
+        if lease.acquisition.needs_release:
+            # An unanswered acquire request could arrive late. A release makes the server reject it.
+            # Do not wait for that, because a cancellation would cost the caller its ticket.
+            timeout = lease.options.request_timeout
+            send = functools.partial(
+                self._runtime.backend.release, lease.acquisition, timeout=timeout
+            )
+            self._runtime.get_cleanup(lease.name).add(lease.acquisition, send)
+        lease.mark_finished()
+        if self._machine.tracker is not None:
+            self._machine.tracker.on_released()
+        return None
+
+    def _add_to_cleanup(
+        self, lease: LeaseForReleaser, failure: Exception | None = None
+    ) -> asyncio.Future[ReleaseResult | None]:
+        cleanup = self._runtime.get_cleanup(lease.name)
+        send = functools.partial(self._send, lease)
+        return cleanup.add(lease.acquisition, send, failure=failure)
+
+    async def _send(self, lease: LeaseForReleaser, *, retry: bool = True) -> ReleaseResult:
+        """Make one call to the backend. If the server responds, the lease is finished."""
+        release = self._override or self._runtime.backend.release
+        released = await release(
+            lease.acquisition,
+            timeout=lease.options.request_timeout,
+            cooldown_until=self._cooldown_until,
+            retry=retry,
+        )
+        value = released.value
+        # Only an earlier attempt that still found the lease can have started its cooldown.
+        if released.removed or tokens.is_cooldown_of(value, lease.token, lease.fencing_token):
+            self.is_confirmed = True
+        elif released.was_retried and released.value is not None:
+            await self._check_for_overlap(lease, released.value)
+        lease.mark_finished()
+        return released
+
+    # Interpreting the response
+
+    async def _check_for_overlap(self, lease: LeaseForReleaser, current_value: str) -> None:
+        """Mark the lease as lost if the holder that a repeated release found overlapped with it."""
+        if self._machine.state != "released" or lease.fencing_token is None:
+            return
+        has_overlapped = await proves_overlap(
+            self._runtime.backend,
+            lease.name,
+            current_value,
+            fencing_token=lease.fencing_token,
+            acquired_at=lease.acquired_at,
+            released_at=lease.released_at,
+            timeout=lease.options.request_timeout,
+        )
+        if has_overlapped:
+            lease.mark_lost_before_release(current_value)
+
+    def _report(self, lease: LeaseForReleaser, released: ReleaseResult | None) -> None:
+        """Report the outcome of a release. `released` is None if the server did not respond."""
+        machine = self._machine
+        # After its deadline, the lease may simply have expired while the request was in flight.
+        if released is not None and _was_lost_before_release(released) and machine.remaining > 0:
+            lease.mark_lost_before_release(released.value)
+            return
+        if not self.is_confirmed and machine.state == "released":
+            if self._calls_in_progress:
+                return  # A concurrent call may still get the confirmation.
+            self._report_unconfirmed(lease, released)
+        if machine.tracker is not None:
+            machine.tracker.on_released()
+
+    def _report_unconfirmed(self, lease: LeaseForReleaser, released: ReleaseResult | None) -> None:
+        """Report, at most once, a release that found no lease or got no response."""
+        if self._was_reported_as_unconfirmed:
+            return
+        if released is not None:  # Otherwise, the failure has its own warning.
+            if self._is_repeat_expected or not released.was_retried:
+                return
+            logger.warning(_UNCONFIRMED, lease.name, extra=lease.log_fields)
+        self._was_reported_as_unconfirmed = True
+        if self._machine.tracker is not None:
+            self._machine.tracker.on_release_unconfirmed()
+
+
+def _was_lost_before_release(released: ReleaseResult) -> bool:
+    """Return whether the response to a release proves that the lease was already lost.
+
+    If the request was retried, a missing lease proves nothing, because an earlier attempt may have
+    removed it. `overlap.py` looks for other proof.
+    """
+    return not released.removed and not released.was_retried
