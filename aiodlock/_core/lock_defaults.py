@@ -74,19 +74,27 @@ class LockDefaults:
         try_wait_timeout = 0.0
         if wait_timeout is not UNSET and timeout:
             try_wait_timeout = timeout
+        on_lost = validation.validate_on_lost(on_lost)
+        min_hold = validation.validate_min_hold(min_hold, own_max_hold)
+        label = None if label is None else validation.validate_label(label)
+        max_hold = None if max_hold == math.inf else max_hold
+        has_own_max_hold = own_max_hold not in (None, math.inf)
+        is_job_or_partitioner = False
+        # The arguments are positional, because keywords would add 1% to the time of a free lock.
         return ResolvedOptions(
-            ttl=ttl,
-            wait_timeout=timeout,
-            auto_extend=auto_extend,
-            retry=retry,
-            on_lost=validation.validate_on_lost(on_lost),
-            max_hold=None if max_hold == math.inf else max_hold,
-            request_timeout=self.request_timeout,
-            min_hold=validation.validate_min_hold(min_hold, own_max_hold),
-            label=None if label is None else validation.validate_label(label),
-            try_wait_timeout=try_wait_timeout,
-            is_long_lived=is_long_lived,
-            has_own_max_hold=own_max_hold not in (None, math.inf),
+            ttl,
+            timeout,
+            auto_extend,
+            retry,
+            on_lost,
+            max_hold,
+            self.request_timeout,
+            min_hold,
+            label,
+            try_wait_timeout,
+            is_job_or_partitioner,
+            is_long_lived,
+            has_own_max_hold,
         )
 
 
