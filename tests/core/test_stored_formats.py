@@ -1,7 +1,7 @@
 """Literal examples of everything that aiodlock stores on a server.
 
 Adjacent releases share locks during a rolling upgrade, so these strings must not change. See
-"Compatibility" in docs/getting-started/installation.md.
+"Compatibility" in docs/reference/versions.md.
 """
 
 import asyncio
