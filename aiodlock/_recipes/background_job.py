@@ -40,6 +40,11 @@ class BackgroundJob:
         is_complete = self._job.has_succeeded and not self._runner.is_scheduled
         return self._runtime.is_closing and not is_complete
 
+    @property
+    def is_finishing_run(self) -> bool:
+        """Whether a run is in progress that `stop_after_run` has allowed to continue."""
+        return self._job.is_in_run and not self._was_cancelled
+
     async def wait_until_started(self, deadline: float) -> None:
         """Wait for the outcome of the job's first request, but not beyond `deadline`.
 

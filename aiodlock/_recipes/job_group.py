@@ -5,8 +5,9 @@ import contextlib
 import math
 import types
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Literal, Self, Unpack
+from typing import Any, Final, Literal, Self, Unpack
 
+from .._core.base.logs import logger
 from .._core.base.tasks import can_await_during_exit, wait_shielded, yield_on_error
 from .._core.holding.lease import Lease
 from .background_job import BackgroundJob
@@ -14,6 +15,11 @@ from .job import JobOptions, Runner
 
 # Takes the name of the method that the user called, the job's name, its function and its options.
 type _CreateRunner = Callable[[str, str, object, JobOptions], Runner]
+
+_RUN_CUT_SHORT: Final = (
+    "Job %r is cancelled, because its run did not finish within the group's shutdown_timeout of "
+    "%g s. Another instance may repeat the run."
+)
 
 
 class JobGroup:
@@ -147,8 +153,13 @@ class JobGroup:
     async def _let_runs_finish(self, jobs: Sequence[BackgroundJob]) -> None:
         for job in jobs:
             job.stop_after_run()
-        if jobs and self._shutdown_timeout_s > 0:
-            await asyncio.wait([job.task for job in jobs], timeout=self._shutdown_timeout_s)
+        if not jobs or self._shutdown_timeout_s == 0:
+            return
+        await asyncio.wait([job.task for job in jobs], timeout=self._shutdown_timeout_s)
+        for job in jobs:
+            if job.is_finishing_run:
+                fields = {"lock_name": job.name}
+                logger.warning(_RUN_CUT_SHORT, job.name, self._shutdown_timeout_s, extra=fields)
 
 
 async def _cancel_jobs(jobs: Sequence[BackgroundJob], error: BaseException | None) -> None:

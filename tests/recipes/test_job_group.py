@@ -119,6 +119,23 @@ async def test_runs_share_the_timeout_and_no_new_run_starts(locks, timeout, expe
     assert [await is_free(locks, name) for name in "abc"] == [True] * 3
 
 
+async def test_only_a_run_that_outlasts_the_timeout_is_reported(locks, caplog):
+    async def clean_up_slowly():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(6)
+
+    async with locks.job_group() as jobs:
+        await jobs.start("short", Work(1), **EVERY)
+        await jobs.start("long", Work(60), **EVERY)
+        await jobs.start("continuous", clean_up_slowly)
+        await asyncio.sleep(0.5)
+    (warning,) = logged_warnings(caplog)
+    assert warning.startswith("Job 'long' is cancelled")
+    assert "shutdown_timeout of 5 s" in warning
+
+
 async def test_overdue_cron_tick_does_not_start_at_shutdown(locks):
     work = Work(3)
     async with locks.job_group() as jobs:
