@@ -72,8 +72,9 @@ class PartitionMonitor(SentinelMonitor):
         await super()._check_primary()
         self._last_reports |= self._reports
         if self._looks_like_partition(self._replicas_silent_since):
-            self._start_probe()
+            self._start_probe()  # Follow the partition until it ends.
             return
+        # There is no partition, or none that the client knows of yet.
         self._replicas_silent_since = math.inf
         self._set_cut_off(False)
         if self._has_lost_sentinels_since_probe():
@@ -81,8 +82,10 @@ class PartitionMonitor(SentinelMonitor):
 
     def _has_lost_sentinels_since_probe(self) -> bool:
         """Return whether a new loss of Sentinels would be a partition if the replicas were lost."""
-        latest_loss_at = max(self._list_silent_sentinels(), default=-math.inf)
-        return latest_loss_at >= self._probed_at and self._looks_like_partition(latest_loss_at)
+        latest_loss_at = max(self._list_last_answer_times(), default=-math.inf)
+        is_new_loss = latest_loss_at >= self._probed_at
+        # Assume the worst: that the replicas fell silent at the same moment.
+        return is_new_loss and self._looks_like_partition(replicas_silent_since=latest_loss_at)
 
     def _start_probe(self) -> None:
         is_probing = self._probe_task is not None and not self._probe_task.done()
@@ -99,8 +102,11 @@ class PartitionMonitor(SentinelMonitor):
         # The primary drops a silent replica after `repl-timeout`, so an empty list is no news.
         if lags_s:
             self._replicas_silent_since = estimate_replica_silence(lags_s, self._probed_at)
-        self._set_cut_off(self._probed_at > self._apply_rule(self._replicas_silent_since))
-        # Repeat this after every probe, because a grant can still have been on its way.
+        cut_off_time = self._compute_cut_off_time(self._replicas_silent_since)
+        # The reply proves only that the silence had lasted until the probe began.
+        self._set_cut_off(self._probed_at > cut_off_time)
+        # End the leases that no replica has. Do so after every probe, because the reply to an
+        # earlier request can still bring a new lease.
         if self._is_cut_off and self.on_cut_off is not None:
             self.on_cut_off(self._replicas_silent_since)
 
@@ -127,22 +133,22 @@ class PartitionMonitor(SentinelMonitor):
 
     def _looks_like_partition(self, replicas_silent_since: float) -> bool:
         """Return whether the primary is cut off, or will be if the silence lasts."""
-        return self._apply_rule(replicas_silent_since) < math.inf
+        return self._compute_cut_off_time(replicas_silent_since) < math.inf
 
-    def _apply_rule(self, replicas_silent_since: float) -> float:
+    def _compute_cut_off_time(self, replicas_silent_since: float) -> float:
         """Return the time after which the primary is cut off, which may be `math.inf`."""
         if not self._last_reports:
             return math.inf
         latest = max(self._last_reports.values(), key=lambda report: report.requested_at)
         majority = latest.sentinel_count // 2 + 1
         return compute_cut_off_time(
-            sentinels_silent_since=self._list_silent_sentinels(),
+            sentinels_silent_since=self._list_last_answer_times(),
             replicas_silent_since=replicas_silent_since,
             votes_needed=max(latest.quorum, majority),
             down_after_s=latest.down_after_s,
         )
 
-    def _list_silent_sentinels(self) -> list[float]:
+    def _list_last_answer_times(self) -> list[float]:
         """Return when each silent Sentinel last answered, if it named the current primary."""
         # A Sentinel that is listed more than once must not get more than one vote.
         answered_at = {

@@ -20,8 +20,9 @@ like, and not what a restart or an old fault looks like. All of these must hold:
 Machines that crash together look the same, and no client can tell them from a partition.
 
 The rule waits `_PATIENCE_S` longer than the Sentinels do, so that it ignores a partition that is
-too short for a failover. The monitor needs about 1.5 s more to apply the rule. The sum must stay
-below `PROMOTION_GRACE_PERIOD_S` in `gate.py`, after which the promoted replica grants locks.
+too short for a failover. The monitor needs about 1.5 s more to apply the rule. Together, these two
+delays must stay below `PROMOTION_GRACE_PERIOD_S` in `restart/gate.py`, after which the promoted
+replica grants locks.
 """
 
 import math
@@ -29,8 +30,8 @@ from collections.abc import Iterable
 from typing import Final
 
 _PATIENCE_S: Final = 2.0
-_TOGETHER_S: Final = 5.0
-_MIN_VOTES: Final = 2
+_MIN_VOTES: Final = 2  # For condition 2.
+_TOGETHER_S: Final = 5.0  # For condition 3.
 # A replica acknowledges only once a second, so a shorter silence means nothing.
 _MIN_DOWN_AFTER_S: Final = 1.0
 # A query to a Sentinel takes 2 s to time out. A replica that fell silent together with that
@@ -63,7 +64,7 @@ def compute_cut_off_time(
     votes_needed = max(votes_needed, _MIN_VOTES)
     if len(together) < votes_needed:
         return math.inf
-    enough_silent_since = together[votes_needed - 1]
+    enough_silent_since = together[votes_needed - 1]  # When the last needed one fell silent.
     partitioned_at = max(enough_silent_since, replicas_silent_since)
     return partitioned_at + max(down_after_s, _MIN_DOWN_AFTER_S) + _PATIENCE_S
 
