@@ -32,7 +32,7 @@ class Attempts:
         self.timeout_s = 0.0
         self.waiter_ttl_s = 0.0
         self.last_refusal: Refused | None = None
-        self._has_waited_for_server = False  # Whether a grace period followed the last response.
+        self._had_grace_period = False  # Whether a grace period followed the last response.
 
     @functools.cached_property
     def status(self) -> ServerStatus:
@@ -54,16 +54,16 @@ class Attempts:
         """Record that the server has responded, and that the lock was unavailable."""
         self.last_refusal = refused
         self.status.record_response(self.sent_at)
-        self._has_waited_for_server = False
+        self._had_grace_period = False
 
     def record_late_grant(self, pause_message: str | None) -> None:
         """Record a grant that cannot be used. It counts as a failed request."""
         error = TransientError(_LATE_GRANT_MESSAGE)
         self.status.record_failure(error, self.sent_at, pause_message=pause_message)
-        self._has_waited_for_server = False
+        self._had_grace_period = False
 
     def record_end_of_grace_period(self) -> None:
         """Count a grace period as a response. Further periods in a row are part of an outage."""
-        if not self._has_waited_for_server:
+        if not self._had_grace_period:
             self.status.record_response(clock.now())
-        self._has_waited_for_server = True
+        self._had_grace_period = True

@@ -99,7 +99,7 @@ class Releaser:
         # These record what has happened so far.
         self.is_confirmed = False  # Whether the server reported removing the lease.
         self._calls_in_progress = 0  # Several tasks can call `release` at once.
-        self._is_repeat_expected = False  # Whether a cancellation has discarded a response.
+        self._was_response_discarded = False  # Whether a cancellation has discarded a response.
         self._was_reported_as_unconfirmed = False
 
     def set_cooldown(self, until: float) -> None:
@@ -131,7 +131,7 @@ class Releaser:
             raise
         except asyncio.CancelledError:
             if not lease.is_finished:
-                self._is_repeat_expected = True
+                self._was_response_discarded = True
                 first_result = self._add_to_cleanup(lease)
                 await wait_shielded(first_result, timeout=CLEANUP_TIMEOUT_S)
                 if first_result.done():
@@ -152,17 +152,17 @@ class Releaser:
     async def send_instead(
         self, lease: LeaseForReleaser, request: Awaitable[NotOwned | None]
     ) -> NotOwned | None:
-        """Await a request that takes the place of the release. It is not repeated if it fails."""
+        """Await a request that takes the place of the release. `Cleanup` does not repeat it."""
         try:
             not_owned = await request
         except asyncio.CancelledError:
-            self._is_repeat_expected = True
+            self._was_response_discarded = True
             raise
         if not_owned is not None:
             return not_owned
         if lease.acquisition.needs_release:
             # An unanswered acquire request could arrive late. A release makes the server reject it.
-            # Do not wait for that, because a cancellation would cost the caller its ticket.
+            # Do not wait for that, because a cancellation would lose the caller's hand-over ticket.
             timeout = lease.options.request_timeout
             send = functools.partial(
                 self._runtime.backend.release, lease.acquisition, timeout=timeout
@@ -235,7 +235,7 @@ class Releaser:
         if self._was_reported_as_unconfirmed:
             return
         if released is not None:  # Otherwise, the failure has its own warning.
-            if self._is_repeat_expected or not released.was_retried:
+            if self._was_response_discarded or not released.was_retried:
                 return
             logger.warning(_UNCONFIRMED, lease.name, extra=lease.log_fields)
         self._was_reported_as_unconfirmed = True
