@@ -50,7 +50,8 @@ class JobGroup:
 
         If the server does not respond within the client's `request_timeout`, this method returns
         anyway, and the job begins when the server is back. Further calls during that outage do not
-        wait again.
+        wait again. The grace period of a Redis server that has just started can have the same
+        effect.
 
         Once this method has returned, no error from the server ends the job. The error is logged,
         and the job tries again after a delay that grows from 0.5 s to 5 s.
@@ -59,7 +60,8 @@ class JobGroup:
         again. The group's other jobs keep running.
 
         Args:
-            name: The name of the job's lock. Each job in the group needs its own name.
+            name: The name of the job's lock. Each job in the group needs its own name, which
+                stays taken even after a continuous job has returned.
             work: The async function to run. See `LockClient.run_job`.
             options: The options of `LockClient.run_job`, such as `every` or `cron`.
 
