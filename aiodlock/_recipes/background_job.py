@@ -42,8 +42,8 @@ class BackgroundJob:
 
     @property
     def is_finishing_run(self) -> bool:
-        """Whether a run is in progress that `stop_after_run` has allowed to continue."""
-        return self._job.is_in_run and not self._was_cancelled
+        """Whether a run that `stop_after_run` has allowed to continue has yet to succeed."""
+        return self._job.is_in_run and not self._job.has_succeeded and not self._was_cancelled
 
     async def wait_until_started(self, deadline: float) -> None:
         """Wait for the outcome of the job's first request, but not beyond `deadline`.

@@ -136,6 +136,19 @@ async def test_only_a_run_that_outlasts_the_timeout_is_reported(locks, caplog):
     assert "shutdown_timeout of 5 s" in warning
 
 
+@scheduled
+async def test_run_that_is_still_being_recorded_at_the_timeout_is_not_reported(
+    make_client, proxy, caplog, schedule
+):
+    work = Work(2)
+    async with make_client(proxy.url).job_group(shutdown_timeout=1.2) as jobs:
+        await jobs.start("n", work, **schedule)
+        await asyncio.sleep(1)
+        proxy.delay_replies(0.4)
+    assert work.events == ["started", "finished"]
+    assert logged_warnings(caplog) == []
+
+
 async def test_overdue_cron_tick_does_not_start_at_shutdown(locks):
     work = Work(3)
     async with locks.job_group() as jobs:
