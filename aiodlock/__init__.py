@@ -33,7 +33,7 @@ from ._core.interface.tokens import Access
 from ._core.lock import AcquireContextManager, Lock
 from ._core.options import UNSET, Backoff, LockOptions, Unset
 from ._recipes.election import Election
-from ._recipes.job_group import JobGroup
+from ._recipes.jobs.group import JobGroup
 from ._recipes.multi_lock import MultiLease, MultiLock
 from ._recipes.partition.partitioner import Partitioner
 from ._recipes.shared_lock import Semaphore

@@ -7,10 +7,10 @@ import types
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final, Literal, Self, Unpack
 
-from .._core.base.logs import logger
-from .._core.base.tasks import can_await_during_exit, wait_shielded, yield_on_error
-from .._core.holding.lease import Lease
-from .background_job import BackgroundJob
+from ..._core.base.logs import logger
+from ..._core.base.tasks import can_await_during_exit, wait_shielded, yield_on_error
+from ..._core.holding.lease import Lease
+from .background import BackgroundJob
 from .job import JobOptions, Runner
 
 # Takes the name of the method that the user called, the job's name, its function and its options.

@@ -20,7 +20,7 @@ from zoneinfo import ZoneInfo, available_timezones
 
 from cronsim import CronSim, CronSimError
 
-from ..._core.base.validation import check_length, describe_value, shorten
+from ...._core.base.validation import check_length, describe_value, shorten
 
 _CRON_REQUIREMENT: Final = (
     "'cron' must be a str with five fields (minute, hour, day of month, month, day of week), such "

@@ -2,10 +2,10 @@
 
 import asyncio
 
-from .._core.base import clock
-from .._core.base.tasks import retrieve_exception, sleep_until_woken, wake
+from ..._core.base import clock
+from ..._core.base.tasks import retrieve_exception, sleep_until_woken, wake
+from ..standby import ErrorBackoff
 from .job import Runner
-from .standby import ErrorBackoff
 
 
 class BackgroundJob:

@@ -24,16 +24,16 @@ import functools
 import math
 from typing import Final, NamedTuple
 
-from ..._core.acquiring.policy import EXCLUSIVE_POLICY
-from ..._core.acquiring.wait_status import describe_grace_period
-from ..._core.base import clock
-from ..._core.base.logs import logger
-from ..._core.errors import NewServerError, PermissionDeniedError, TransientError
-from ..._core.interface import tokens
-from ..._core.interface.backend import Backend
-from ..._core.interface.messages import Acquisition, Granted, Refused, make_wrong_type_error
-from ..._core.interface.records import LockSnapshot
-from ..._core.interface.request_errors import translate_errors
+from ...._core.acquiring.policy import EXCLUSIVE_POLICY
+from ...._core.acquiring.wait_status import describe_grace_period
+from ...._core.base import clock
+from ...._core.base.logs import logger
+from ...._core.errors import NewServerError, PermissionDeniedError, TransientError
+from ...._core.interface import tokens
+from ...._core.interface.backend import Backend
+from ...._core.interface.messages import Acquisition, Granted, Refused, make_wrong_type_error
+from ...._core.interface.records import LockSnapshot
+from ...._core.interface.request_errors import translate_errors
 
 MAX_CLOCK_SKEW_S: Final = 300.0
 """How many seconds the clocks of a job's instances may differ without causing duplicate runs."""

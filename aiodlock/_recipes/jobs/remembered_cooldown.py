@@ -5,12 +5,12 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from .._core.base import clock
-from .._core.interface import tokens
-from .._core.interface.messages import Refused
-from .._core.interface.records import LockHistory
-from .._core.interface.request_errors import translate_errors
-from .._core.runtime import ClientRuntime
+from ..._core.base import clock
+from ..._core.interface import tokens
+from ..._core.interface.messages import Refused
+from ..._core.interface.records import LockHistory
+from ..._core.interface.request_errors import translate_errors
+from ..._core.runtime import ClientRuntime
 
 _UPTIME_ROUNDING_S: Final = 1.0  # Redis subtracts two times in whole seconds.
 

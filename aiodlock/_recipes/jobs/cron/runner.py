@@ -16,15 +16,15 @@ from collections.abc import Coroutine
 from datetime import timedelta, tzinfo
 from typing import Any, Final
 
-from ..._core.base import clock
-from ..._core.base.logs import logger
-from ..._core.base.tasks import wait_shielded, yield_on_error
-from ..._core.base.validation import to_seconds, validate_seconds
-from ..._core.errors import PermissionDeniedError, ServerUnreachableError
-from ..._core.holding.lease import Lease, set_scheduled_time
-from ..._core.interface import tokens
-from ..._core.interface.messages import Refused
-from ..._core.runtime import ClientRuntime
+from ...._core.base import clock
+from ...._core.base.logs import logger
+from ...._core.base.tasks import wait_shielded, yield_on_error
+from ...._core.base.validation import to_seconds, validate_seconds
+from ...._core.errors import PermissionDeniedError, ServerUnreachableError
+from ...._core.holding.lease import Lease, set_scheduled_time
+from ...._core.interface import tokens
+from ...._core.interface.messages import Refused
+from ...._core.runtime import ClientRuntime
 from ..job import Job
 from .records import MAX_CLOCK_SKEW_S, TickRecords
 from .schedule import CronSchedule

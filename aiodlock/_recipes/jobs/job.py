@@ -18,27 +18,27 @@ from dataclasses import replace
 from datetime import timedelta, tzinfo
 from typing import Final, NamedTuple, TypedDict
 
-from .._core.base import clock
-from .._core.base.logs import logger
-from .._core.base.validation import to_seconds, validate_seconds
-from .._core.errors import LeaseLostError, PermissionDeniedError, ServerUnreachableError
-from .._core.holding.lease import Lease, get_controller
-from .._core.holding.scope import STOP_GRACE_S
-from .._core.interface import tokens
-from .._core.interface.messages import Refused
-from .._core.lock import Lock
-from .._core.options import Backoff, ResolvedOptions
-from .._core.runtime import ClientRuntime
-from .remembered_cooldown import RememberedCooldown
-from .signatures import adapt_to_take_lease
-from .standby import (
+from ..._core.base import clock
+from ..._core.base.logs import logger
+from ..._core.base.validation import to_seconds, validate_seconds
+from ..._core.errors import LeaseLostError, PermissionDeniedError, ServerUnreachableError
+from ..._core.holding.lease import Lease, get_controller
+from ..._core.holding.scope import STOP_GRACE_S
+from ..._core.interface import tokens
+from ..._core.interface.messages import Refused
+from ..._core.lock import Lock
+from ..._core.options import Backoff, ResolvedOptions
+from ..._core.runtime import ClientRuntime
+from ..signatures import adapt_to_take_lease
+from ..standby import (
     ACCESS_DENIED_MESSAGE,
     COOLDOWN_TOLERANCE_S,
     CooldownShortener,
     ErrorBackoff,
     JobPolicy,
 )
-from .work import FailureBackoff, RunOutcome, run_work, validate_retry
+from ..work import FailureBackoff, RunOutcome, run_work, validate_retry
+from .remembered_cooldown import RememberedCooldown
 
 # The tolerance for comparing expiry times. The server rounds TTLs to whole milliseconds, so 10 ms
 # covers the rounding error with a wide margin.
