@@ -79,7 +79,6 @@ class LockDefaults:
         label = None if label is None else validation.validate_label(label)
         max_hold = None if max_hold == math.inf else max_hold
         has_own_max_hold = own_max_hold not in (None, math.inf)
-        is_job_or_partitioner = False
         # The arguments are positional, because keywords would add 1% to the time of a free lock.
         return ResolvedOptions(
             ttl,
@@ -92,7 +91,6 @@ class LockDefaults:
             min_hold,
             label,
             try_wait_timeout,
-            is_job_or_partitioner,
             is_long_lived,
             has_own_max_hold,
         )

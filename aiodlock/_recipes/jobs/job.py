@@ -82,7 +82,7 @@ class Job:
         self._max_hold = max_hold
         if max_hold is not None:
             options = replace(options, max_hold=max_hold + STOP_GRACE_S + options.ttl)
-        options = replace(options, is_job_or_partitioner=True)
+        options = replace(options, is_standby=True, is_supervised=True)
         policy = JobPolicy(self._on_refused)
         self.lock = Lock(get_or_create_runtime, name, options, policy)
         self._work = adapt_to_take_lease(
