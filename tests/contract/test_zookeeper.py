@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from aiodlock import UnsupportedFeatureError
 from tests.backends.zookeeper.harness import ZooKeeperHarness
 from tests.contract.cases import ContractCase, case_params
 from tests.contract.deadlines import assert_exclusive_until_deadline
@@ -19,12 +20,14 @@ ZOOKEEPER_EXCLUSIONS = {
             "min_hold_delays_next_acquisition",
             "own_cooldown_confirms_a_repeated_release",
             "inspect_and_listing_report_a_cooldown",
+            "failed_call_starts_a_cooldown",
+            "cooldown_of_a_failed_call_outlasts_max_hold",
             "shorter_job_interval_takes_effect",
             "periodic_job_never_runs_early",
             "cron_job_stores_no_more_after_many_ticks",
             "cron_tick_records_survive_a_crash_between_any_two_requests",
         ],
-        "znodes are ephemeral, so `min_hold`, `every` and `cron` are not supported",
+        "znodes are ephemeral, so cooldowns are not supported",
     ),
     **dict.fromkeys(
         [
@@ -56,3 +59,11 @@ async def test_zookeeper_contract(
 async def test_zookeeper_lease_is_exclusive_until_its_deadline(zookeeper: ZooKeeperServer) -> None:
     async with ZooKeeperHarness(zookeeper) as harness:
         await assert_exclusive_until_deadline(harness)
+
+
+async def test_zookeeper_refuses_cooldown_on_error(zookeeper: ZooKeeperServer) -> None:
+    async with ZooKeeperHarness(zookeeper) as harness:
+        locks = await harness.new_client()
+        async with locks.lock("a") as lease:
+            with pytest.raises(UnsupportedFeatureError, match="use Redis or PostgreSQL"):
+                lease.cooldown_on_error(5)

@@ -1,0 +1,107 @@
+"""CooldownBlock, the `with` block that `Lease.cooldown_on_error` returns.
+
+A block only records its call in the lease's `LateCalls`. `Releaser` reads them, and turns the
+release into a cooldown if a call has failed or is still open.
+
+That is not enough for a lease that reaches `max_hold`. The server ends such a lease at almost the
+same moment as the client, so the release would come too late. If a call is open or has failed
+shortly before that moment, the server is therefore asked to keep the lease for longer. The holder's
+own deadline does not move.
+"""
+
+import asyncio
+import types
+from collections.abc import Iterable
+from contextvars import Context
+from datetime import timedelta
+from typing import Final
+
+from ..base import clock
+from ..base.validation import validate_ttl
+from ..interface.factory import Feature
+from .controller import LeaseController
+
+# How long before `max_hold` the calls are checked. A short hold has a quarter of its length.
+_MAX_HOLD_LEAD_S: Final = 1.0
+
+
+class CooldownBlock:
+    """Delays the next holder of each lease if an exception or a cancellation leaves the block."""
+
+    def __init__(self, controllers: Iterable[LeaseController], duration: float | timedelta) -> None:
+        self._duration = validate_ttl("duration", duration)
+        self._controllers = tuple(controllers)
+        for controller in self._controllers:
+            _check_supported(controller)
+
+    def __enter__(self) -> None:
+        # Record the call before the check. A release in another thread then either sees the call,
+        # or makes the check fail.
+        for controller in self._controllers:
+            controller.releaser.track_late_calls().begin(self._duration)
+        try:
+            for controller in self._controllers:
+                controller.check()
+                if controller.options.max_hold is not None:
+                    controller.loop.call_soon_threadsafe(
+                        _watch_max_hold, controller, controller.options.max_hold, context=Context()
+                    )
+        except BaseException:
+            self._end(has_failed=False)  # The call has not started.
+            raise
+
+    def __exit__(
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: types.TracebackType | None,
+    ) -> None:
+        self._end(has_failed=exc_type is not None)
+
+    def _end(self, *, has_failed: bool) -> None:
+        for controller in self._controllers:
+            controller.releaser.track_late_calls().end(self._duration, has_failed=has_failed)
+
+
+def _check_supported(controller: LeaseController) -> None:
+    controller.runtime.factory.check_feature_supported(Feature.COOLDOWN, "cooldown_on_error()")
+    if controller.access is not None:
+        kind = "a read-write lock or a semaphore"
+    elif controller.options.is_supervised:
+        # A job's cooldown is its schedule, which other instances may shorten.
+        kind = "a job or a partitioner"
+    else:
+        return
+    raise RuntimeError(
+        f"Cannot start a cooldown for {controller.name!r}: the lease of {kind} does not support "
+        "cooldown_on_error(). Make the call under a second lock, from lock() with another name, "
+        "and use that lock's lease."
+    )
+
+
+def _watch_max_hold(controller: LeaseController, max_hold: float) -> None:
+    calls = controller.releaser.track_late_calls()
+    if calls.max_hold_timer is not None or not controller.is_needed:
+        return
+    ends_at = controller.acquired_at + max_hold
+    check_at = ends_at - min(_MAX_HOLD_LEAD_S, max_hold / 4)
+    calls.max_hold_timer = asyncio.get_running_loop().call_later(
+        check_at - clock.now(), _outlast_max_hold, controller, ends_at
+    )
+
+
+def _outlast_max_hold(controller: LeaseController, ends_at: float) -> None:
+    """Ask the server to keep the lease beyond `ends_at`, if a call could take effect after that."""
+    calls = controller.releaser.track_late_calls()
+    calls.stop_timer()
+    until = calls.compute_end(open_calls_fail_at=ends_at)
+    if until <= max(ends_at, calls.requested_until) or not controller.is_needed:
+        return
+    calls.requested_until = until
+    # The response does not matter: the lease is about to end, and its release starts the cooldown.
+    request = controller.runtime.backend.extend(
+        (controller,),
+        ttl_ms=clock.to_milliseconds(until - clock.now()),
+        timeout=controller.options.request_timeout,
+    )
+    controller.runtime.background.start(request, "extending", controller.name)
