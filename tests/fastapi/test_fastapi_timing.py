@@ -69,6 +69,27 @@ async def test_watchdog_extends_the_lease_of_a_request_and_cancels_it_on_loss(
     assert work.cancelled == ["invoice:42"]
 
 
+async def test_loss_that_the_confirmation_finds_does_not_cancel_the_task_after_the_request(
+    locks: LockClient, redis: Redis
+) -> None:
+    app = create_app(locks)
+
+    @app.get("/invoices/42", dependencies=[Locked("invoice:42")])
+    async def handler() -> None:
+        assert await redis.delete(INVOICE_42_KEY)
+
+    async def serve() -> int:
+        async with asgi_client(app) as client:
+            response = await client.get("/invoices/42")
+        await asyncio.sleep(60)  # A block that is left open would cancel the task after 5 s.
+        return response.status_code
+
+    task = asyncio.create_task(serve())
+    await asyncio.wait([task])
+    assert not task.cancelled()
+    assert task.result() == 409
+
+
 async def test_closing_the_client_releases_the_lock_of_a_running_request(
     make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
