@@ -5,7 +5,7 @@ import asyncio
 from ..._core.base import clock
 from ..._core.base.tasks import retrieve_exception, sleep_until_woken, wake
 from ..standby import ErrorBackoff
-from .job import Runner
+from .runner import Runner
 
 
 class BackgroundJob:
@@ -22,7 +22,7 @@ class BackgroundJob:
         self._runner = runner
         self._job = runner.job
         self._runtime = self._job.get_or_create_runtime()
-        self.name = self._job.lock.name
+        self.name = self._job.name
         self.has_started = False  # Whether `wait_until_started` has returned.
         self.is_waiting_for_response = True
         self.response_due_at = clock.now() + self._job.request_timeout

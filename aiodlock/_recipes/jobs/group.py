@@ -11,7 +11,8 @@ from ..._core.base.logs import logger
 from ..._core.base.tasks import can_await_during_exit, wait_shielded, yield_on_error
 from ..._core.holding.lease import Lease
 from .background import BackgroundJob
-from .job import JobOptions, Runner
+from .job import JobOptions
+from .runner import Runner
 
 # Takes the name of the method that the user called, the job's name, its function and its options.
 type _CreateRunner = Callable[[str, str, object, JobOptions], Runner]
@@ -132,7 +133,7 @@ class JobGroup:
                 "the options of run_job()."
             )
         runner = self._create_runner("JobGroup.start", name, work, options)
-        name = runner.job.lock.name
+        name = runner.job.name
         if self._state != "open":
             raise RuntimeError(
                 f"Cannot start job {name!r} outside its group's block. Call JobGroup.start() "

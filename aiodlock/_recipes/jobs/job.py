@@ -5,9 +5,7 @@ which is a period during which no instance can acquire the lock. The cooldown la
 run is due or, after a failure, until the run should be retried. The schedule is therefore stored on
 the server, so no instance has to stay alive or know about the others.
 
-A `Job` has no schedule of its own. `JobRunner` runs it once or at an interval, and `CronRunner` (in
-`cron/runner.py`) runs it on a cron schedule. Either is driven by `run_job`, which ends at the first
-error that the runner does not handle, or by a `BackgroundJob`, which tries again.
+A `Job` has no schedule of its own. A `Runner` (see `runner.py`) decides when it runs.
 """
 
 import asyncio
@@ -16,12 +14,12 @@ import math
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from datetime import timedelta, tzinfo
-from typing import Final, NamedTuple, TypedDict
+from typing import Final, TypedDict
 
+from ..._core.acquiring.policy import LockPolicy
 from ..._core.base import clock
 from ..._core.base.logs import logger
-from ..._core.base.validation import to_seconds, validate_seconds
-from ..._core.errors import LeaseLostError, PermissionDeniedError, ServerUnreachableError
+from ..._core.errors import LeaseLostError, PermissionDeniedError
 from ..._core.holding.lease import Lease, get_controller
 from ..._core.holding.scope import STOP_GRACE_S
 from ..._core.interface import tokens
@@ -30,19 +28,15 @@ from ..._core.lock import Lock
 from ..._core.options import Backoff, ResolvedOptions
 from ..._core.runtime import ClientRuntime
 from ..signatures import adapt_to_take_lease
-from ..standby import (
-    ACCESS_DENIED_MESSAGE,
-    COOLDOWN_TOLERANCE_S,
-    CooldownShortener,
-    ErrorBackoff,
-    JobPolicy,
-)
+from ..standby import ACCESS_DENIED_MESSAGE, ErrorBackoff
 from ..work import FailureBackoff, RunOutcome, run_work, validate_retry
-from .remembered_cooldown import RememberedCooldown
 
 # The tolerance for comparing expiry times. The server rounds TTLs to whole milliseconds, so 10 ms
 # covers the rounding error with a wide margin.
 _TTL_ROUNDING_S: Final = 0.01
+# The server may report a cooldown that is up to this much longer than the client requested, because
+# of network latency and because etcd rounds TTLs to whole seconds.
+COOLDOWN_TOLERANCE_S: Final = 3.0
 DEFAULT_RETRY: Final = Backoff(initial=1, factor=2, maximum=60)
 
 
@@ -74,6 +68,7 @@ class Job:
         retry: Backoff,
         method_name: str,
     ) -> None:
+        self.name = name
         self.get_or_create_runtime = get_or_create_runtime
         self.request_timeout = options.request_timeout
         # `run_work` cancels a run after `max_hold`. The lease outlasts the time that the run then
@@ -82,9 +77,7 @@ class Job:
         self._max_hold = max_hold
         if max_hold is not None:
             options = replace(options, max_hold=max_hold + STOP_GRACE_S + options.ttl)
-        options = replace(options, is_standby=True, is_supervised=True)
-        policy = JobPolicy(self._on_refused)
-        self.lock = Lock(get_or_create_runtime, name, options, policy)
+        self._options = replace(options, is_standby=True, is_supervised=True)
         self._work = adapt_to_take_lease(
             work, f"{method_name}()", "one argument (the lease) or no arguments", 0
         )
@@ -99,12 +92,15 @@ class Job:
         # True from the call of `work` until its outcome is recorded and the lock is released.
         self.is_in_run = False
         self.is_stopping = False  # Whether the runner must return instead of taking another turn.
-        self.should_warn_about_long_cooldown = True
+        self._has_warned_about_cooldown = False
         self.on_response: Callable[[], None] = lambda: None  # The lock was granted or refused.
-        self.on_refused: Callable[[Refused], None] = lambda _: None
 
-    async def take_turn(self, use_lease: Callable[[Lease], Awaitable[None]]) -> None:
-        """Acquire the lock, call `use_lease`, and release the lock.
+    def create_lock(self, policy: LockPolicy) -> Lock:
+        """Return the job's lock. `policy` must pass each refusal to `on_refused`."""
+        return Lock(self.get_or_create_runtime, self.name, self._options, policy)
+
+    async def take_turn(self, lock: Lock, use_lease: Callable[[Lease], Awaitable[None]]) -> None:
+        """Acquire the job's `lock`, call `use_lease`, and release the lock.
 
         If the lease is lost, or the server denies access that it allowed earlier, log the error and
         return, so that the caller tries again.
@@ -116,7 +112,7 @@ class Job:
         """
         self.has_succeeded = False
         try:
-            async with self.lock as lease:
+            async with lock as lease:
                 self._has_connected = True
                 self.on_response()
                 controller = get_controller(lease)
@@ -166,150 +162,44 @@ class Job:
 
     def log_fatal_error(self, error: Exception) -> None:
         """Log an exception that ends the job."""
-        name = self.lock.name
-        logger.error("Job %r stopped: %s", name, error, extra={"lock_name": name})
+        logger.error("Job %r stopped: %s", self.name, error, extra={"lock_name": self.name})
 
     def _warn_overdue(self, seconds: float) -> None:
         logger.warning(
             "Job %r is still running after %.1f s, and its next run is overdue. No instance can "
             "start the job until this run ends. To cancel runs that hang, use 'max_hold'.",
-            self.lock.name,
+            self.name,
             seconds,
-            extra={"lock_name": self.lock.name},
+            extra={"lock_name": self.name},
         )
 
-    def _on_refused(self, refused: Refused) -> None:
+    def on_refused(self, refused: Refused) -> None:
+        """Note that an attempt has found the lock unavailable."""
         self._has_connected = True
         self.on_response()
-        self.on_refused(refused)
         if refused.ttl_left is None or not tokens.is_cooldown(refused.value):
             return
         if clock.now() + refused.ttl_left + _TTL_ROUNDING_S >= self._pending_cooldown_until:
             # The server's cooldown ends no earlier than the one that this instance requested, so
             # there is no need to resend the request.
             self._pending_cooldown_until = -math.inf
-        is_too_long = refused.ttl_left > self._retry.maximum + COOLDOWN_TOLERANCE_S
-        if is_too_long and self.should_warn_about_long_cooldown:
-            self.should_warn_about_long_cooldown = False
+
+    def is_too_long_for_retry(self, cooldown_s: float) -> bool:
+        """Return whether a cooldown is longer than any that follows a failed run."""
+        return cooldown_s > self._retry.maximum + COOLDOWN_TOLERANCE_S
+
+    def warn_if_cooldown_is_foreign(self, refused: Refused) -> None:
+        """Warn once about a long cooldown, which a job without `every` cannot have set itself."""
+        if refused.ttl_left is None or not tokens.is_cooldown(refused.value):
+            return
+        if self.is_too_long_for_retry(refused.ttl_left) and not self._has_warned_about_cooldown:
+            self._has_warned_about_cooldown = True
             logger.warning(
                 "Job %r is delayed for %.0f s, because its lock is in cooldown. A previous run "
                 "used the 'every' or 'min_hold' option, which keeps the lock unavailable "
                 "after it is released. To start the job now, end the cooldown with "
                 "`aiodlock break`.",
-                self.lock.name,
+                self.name,
                 refused.ttl_left,
-                extra={"lock_name": self.lock.name},
+                extra={"lock_name": self.name},
             )
-
-
-class Runner(NamedTuple):
-    """A job, and the loop that decides when it runs.
-
-    Attributes:
-        job: The job.
-        take_turns: Runs the job until it is stopped. After an error, it can be called again.
-        is_scheduled: False for a continuous job, which has neither `every` nor `cron`.
-    """
-
-    job: Job
-    take_turns: Callable[[], Awaitable[None]]
-    is_scheduled: bool
-
-
-async def run_job(runner: Runner) -> None:
-    """Implement `LockClient.run_job`."""
-    try:
-        await runner.take_turns()
-    except Exception as error:
-        # A job usually runs in a task that is not awaited until shutdown, so the exception alone
-        # could go unnoticed.
-        runner.job.log_fatal_error(error)
-        raise
-
-
-class JobRunner:
-    """Runs a job without a cron schedule.
-
-    Args:
-        job: The job to run.
-        every: Seconds from the start of one run to the start of the next. If None, the job ends
-            when its function returns.
-    """
-
-    def __init__(self, job: Job, every: float | timedelta | None) -> None:
-        if every is not None:
-            every = validate_seconds(
-                "every", to_seconds(every), minimum=0.1, maximum=clock.MAX_TTL_S
-            )
-            job.should_warn_about_long_cooldown = False  # `CooldownShortener` ends it instead.
-        self._job = job
-        self._every = every
-        self._cooldown = RememberedCooldown(
-            job.get_or_create_runtime, job.lock.name, job.request_timeout
-        )
-
-    async def take_turns(self) -> None:
-        """Run the job until it is stopped. A job without a schedule also ends once it succeeds."""
-        if self._every is None:
-            while not (self._job.has_succeeded or self._job.is_stopping):
-                await self._job.take_turn(self._run_and_reschedule)
-        else:
-            self._job.on_refused = self._cooldown.on_refused
-            async with CooldownShortener(self._job.lock, self._every).run_in_background():
-                while not self._job.is_stopping:
-                    await self._job.take_turn(self._run_if_due)
-
-    async def _run_if_due(self, lease: Lease) -> None:
-        """Run the job, unless its lock was free only because the server lost the cooldown."""
-        try:
-            next_run_at = await self._cooldown.reconcile()
-        except ServerUnreachableError as error:
-            fields = get_controller(lease).log_fields
-            logger.warning("Job %r will try again: %s", lease.name, error, extra=fields)
-            return
-        if next_run_at is None:
-            await self._run_and_reschedule(lease)
-            return
-        logger.info(
-            "Job %r restores its schedule after a restart or failover of the server. The next run "
-            "is due in %.0f s.",
-            lease.name,
-            next_run_at - clock.now(),
-            extra=get_controller(lease).log_fields,
-        )
-        self._delay_next_run(lease, next_run_at)
-
-    async def _run_and_reschedule(self, lease: Lease) -> None:
-        """Run the job, and schedule the next run for `every` seconds after the start of this one.
-
-        If this run fails, schedule a retry after the backoff delay instead, unless the regular run
-        comes first. If it is interrupted, schedule nothing, so that another instance can run the
-        job immediately.
-        """
-        fields = get_controller(lease).log_fields
-        if self._every is None:
-            logger.info("Job %r started on this instance", lease.name, extra=fields)
-        # A run may outlast `every`, so the next one is overdue only after a second interval.
-        outcome = await self._job.run_work(
-            lease,
-            must_keep_lease=self._every is None,
-            overdue_after=None if self._every is None else 2 * self._every,
-        )
-        next_run_at = math.inf
-        if self._every is not None and outcome.status != "interrupted":
-            next_run_at = outcome.started_at + self._every
-        retry_delay = self._job.backoff.record(outcome)
-        if retry_delay is not None:
-            next_run_at = min(next_run_at, clock.now() + retry_delay)
-            if self._every is None:
-                logger.info(
-                    "Job %r backs off for up to %.1f s", lease.name, retry_delay, extra=fields
-                )
-        if next_run_at < math.inf:
-            self._delay_next_run(lease, next_run_at)
-        if outcome.cancelled is not None:
-            raise outcome.cancelled
-
-    def _delay_next_run(self, lease: Lease, next_run_at: float) -> None:
-        self._job.delay_next_run(lease, next_run_at)
-        self._cooldown.remember(next_run_at)

@@ -26,6 +26,7 @@ from ...._core.interface import tokens
 from ...._core.interface.messages import Refused
 from ...._core.runtime import ClientRuntime
 from ..job import Job
+from ..runner import Runner
 from .records import MAX_CLOCK_SKEW_S, TickRecords
 from .schedule import CronSchedule
 
@@ -79,7 +80,7 @@ class _Takeover:
         return now < min(self._take_over_by, self._next_tick)
 
 
-class CronRunner:
+class CronRunner(Runner):
     """Runs a job on a cron schedule.
 
     Args:
@@ -98,9 +99,9 @@ class CronRunner:
         timezone: str | tzinfo | None,
         misfire_grace: float | timedelta | None,
     ) -> None:
-        self._job = job
+        super().__init__(job)
         self._schedule = CronSchedule(cron, timezone)
-        self._records = TickRecords(job.lock.name, job.request_timeout)
+        self._records = TickRecords(job.name, job.request_timeout)
         if misfire_grace is None:
             misfire_grace = _DEFAULT_MISFIRE_GRACE_S
         else:
@@ -109,7 +110,6 @@ class CronRunner:
             "misfire_grace", misfire_grace, minimum=1, maximum=366 * _DAY_S
         )
         self._takeover = _Takeover(self._schedule, self._misfire_grace)
-        job.on_refused = self._takeover.on_refused
         # All runs that were scheduled up to this POSIX timestamp have either succeeded or been
         # skipped.
         self._handled_until = self._find_starting_point(time.time())
@@ -135,7 +135,7 @@ class CronRunner:
 
     async def take_turns(self) -> None:
         """Run the job at each tick until it is stopped."""
-        name = self._job.lock.name
+        name = self._job.name
         while not self._job.is_stopping:
             # Sleep until the next scheduled run, except in two cases:
             # - The job has just started and has not read its records from the server yet.
@@ -146,18 +146,23 @@ class CronRunner:
             self._runtime = await yield_on_error(self._job.get_or_create_runtime)
             self._takeover.begin_wait()
             try:
-                await self._job.take_turn(self._use_lease)
+                await self._job.take_turn(self._lock, self._use_lease)
             except ServerUnreachableError as error:
                 fields = {"lock_name": name}
                 logger.warning("Job %r will try again: %s", name, error, extra=fields)
                 await asyncio.sleep(_RECORD_RETRY_DELAY_S)
+
+    def on_refused(self, refused: Refused) -> None:
+        super().on_refused(refused)
+        self._takeover.on_refused(refused)
+        self._job.warn_if_cooldown_is_foreign(refused)
 
     async def _sleep_until_next_tick(self) -> None:
         due_at = self._schedule.find_next(self._handled_until)
         while (now := time.time()) < due_at:
             if self._runtime.is_closing:
                 raise RuntimeError(
-                    f"The client was closed while job {self._job.lock.name!r} was waiting "
+                    f"The client was closed while job {self._job.name!r} was waiting "
                     "for its next run"
                 )
             if self._handled_until > now + MAX_CLOCK_SKEW_S:
@@ -285,7 +290,7 @@ class CronRunner:
                 f"than {self._misfire_grace:g} s late. To change the time limit, set the "
                 "'misfire_grace' option."
             )
-        name = self._job.lock.name
+        name = self._job.name
         logger.warning(
             "Job %r skipped %s, because %s", name, runs, reason, extra={"lock_name": name}
         )
@@ -362,6 +367,6 @@ class CronRunner:
         The next instance reads the records as soon as it has the lock. The delay is limited,
         because every request has a timeout.
         """
-        task = self._runtime.background.start(update, "ending a run of", self._job.lock.name)
+        task = self._runtime.background.start(update, "ending a run of", self._job.name)
         if cancelled := await wait_shielded(task, timeout=math.inf):
             raise cancelled
