@@ -32,6 +32,7 @@ class BackgroundJob:
         self._job.on_response = self._stop_waiting_for_response
         self.task = asyncio.create_task(self._run(), name=f"aiodlock scheduler {self.name!r}")
         self.task.add_done_callback(retrieve_exception)
+        self.task.add_done_callback(lambda _: self._job.health.on_stopped())
         self.task.add_done_callback(lambda _: self._stop_waiting_for_response())
 
     @property

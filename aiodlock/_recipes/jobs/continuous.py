@@ -24,7 +24,7 @@ class ContinuousRunner(Runner):
         """Run the job. If it fails, keep every instance from retrying before the backoff delay."""
         fields = get_controller(lease).log_fields
         logger.info("Job %r started on this instance", lease.name, extra=fields)
-        outcome = await self._job.run_work(lease, must_keep_lease=True, overdue_after=None)
+        outcome = await self._job.run_continuously(lease)
         retry_delay = self._job.backoff.record(outcome)
         if retry_delay is not None:
             logger.info("Job %r backs off for up to %.1f s", lease.name, retry_delay, extra=fields)

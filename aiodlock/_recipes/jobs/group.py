@@ -21,6 +21,10 @@ _RUN_CUT_SHORT: Final = (
     "Job %r is cancelled, because its run did not finish within the group's shutdown_timeout of "
     "%g s. Another instance may repeat the run."
 )
+_BLOCK_DID_NOT_WAIT: Final = (
+    "A job group's block ended right after JobGroup.start(), which stops its jobs. To keep them "
+    "running, wait inside the block, for example for a shutdown event."
+)
 
 
 class JobGroup:
@@ -36,6 +40,8 @@ class JobGroup:
         self._jobs: dict[str, BackgroundJob] = {}
         # Until the server responds to this job, later jobs share its deadline for a response.
         self._first_in_line: BackgroundJob | None = None
+        # The task that `start` has just returned to, until that task next waits for anything.
+        self._starting_task: asyncio.Task[Any] | None = None
 
     async def start(
         self,
@@ -84,6 +90,8 @@ class JobGroup:
         finally:
             if not job.has_started and self._jobs.get(job.name) is job:
                 del self._jobs[job.name]
+        self._starting_task = asyncio.current_task()
+        asyncio.get_running_loop().call_soon(self._forget_starting_task)
 
     async def __aenter__(self) -> Self:
         await yield_on_error(self._open)
@@ -100,6 +108,7 @@ class JobGroup:
         was_client_closed = any(job.was_cut_off for job in jobs)
         try:
             if error is None:
+                self._warn_if_block_did_not_wait()
                 await self._let_runs_finish(jobs)
         except BaseException as interruption:
             await _cancel_jobs(jobs, interruption)
@@ -134,6 +143,11 @@ class JobGroup:
             )
         runner = self._create_runner("JobGroup.start", name, work, options)
         name = runner.job.name
+        if self._state == "stopping":
+            raise RuntimeError(
+                f"Cannot start job {name!r} outside its group's block. The block has ended, and "
+                "the group is shutting down."
+            )
         if self._state != "open":
             raise RuntimeError(
                 f"Cannot start job {name!r} outside its group's block. Call JobGroup.start() "
@@ -152,6 +166,13 @@ class JobGroup:
         if self._first_in_line is None or not self._first_in_line.is_waiting_for_response:
             self._first_in_line = job
         return self._first_in_line.response_due_at
+
+    def _forget_starting_task(self) -> None:
+        self._starting_task = None
+
+    def _warn_if_block_did_not_wait(self) -> None:
+        if self._starting_task is asyncio.current_task():
+            logger.warning(_BLOCK_DID_NOT_WAIT)
 
     async def _let_runs_finish(self, jobs: Sequence[BackgroundJob]) -> None:
         for job in jobs:

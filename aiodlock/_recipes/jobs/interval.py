@@ -1,5 +1,6 @@
 """The job runner for the `every` option. Between runs, the job's lock is in cooldown."""
 
+import time
 from datetime import timedelta
 
 from ..._core.base import clock
@@ -7,6 +8,7 @@ from ..._core.base.logs import logger
 from ..._core.base.validation import to_seconds, validate_seconds
 from ..._core.errors import ServerUnreachableError
 from ..._core.holding.lease import Lease, get_controller
+from ..._core.interface import tokens
 from ..._core.interface.messages import Refused
 from .cooldown_watcher import CooldownWatcher
 from .job import Job
@@ -33,6 +35,7 @@ class IntervalRunner(Runner):
         self._watcher = CooldownWatcher(self._lock, self._every)
 
     async def take_turns(self) -> None:
+        self._job.health.on_started(time.time())
         async with self._watcher.run_in_background():
             while not self._job.is_stopping:
                 await self._job.take_turn(self._lock, self._run_if_due)
@@ -40,6 +43,16 @@ class IntervalRunner(Runner):
     def on_refused(self, refused: Refused) -> None:
         super().on_refused(refused)
         self._cooldown.on_refused(refused)
+        if refused.ttl_left is None or not tokens.is_cooldown(refused.value):
+            return
+        if self._job.is_too_long_for_retry(refused.ttl_left):
+            self._report_success(refused.ttl_left)
+        else:
+            self._job.health.on_short_cooldown(refused.ttl_left)
+
+    def _report_success(self, cooldown_s: float) -> None:
+        due_in = min(cooldown_s, self._every)  # The watcher ends a longer cooldown early.
+        self._job.health.on_success(time.time() + max(0.0, due_in))
 
     async def _run_if_due(self, lease: Lease) -> None:
         """Run the job, unless its lock was free only because the server lost the cooldown."""
@@ -69,10 +82,10 @@ class IntervalRunner(Runner):
         job immediately.
         """
         # A run may outlast `every`, so the next one is overdue only after a second interval.
-        outcome = await self._job.run_work(
-            lease, must_keep_lease=False, overdue_after=2 * self._every
-        )
+        outcome = await self._job.run_on_schedule(lease, overdue_after=2 * self._every)
         next_run_at = outcome.started_at + self._every
+        if outcome.status == "succeeded":
+            self._report_success(next_run_at - clock.now())
         retry_delay = self._job.backoff.record(outcome)
         if retry_delay is not None:
             next_run_at = min(next_run_at, clock.now() + retry_delay)

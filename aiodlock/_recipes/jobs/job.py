@@ -8,7 +8,6 @@ the server, so no instance has to stay alive or know about the others.
 A `Job` has no schedule of its own. A `Runner` (see `runner.py`) decides when it runs.
 """
 
-import asyncio
 import contextlib
 import math
 from collections.abc import Awaitable, Callable
@@ -20,6 +19,7 @@ from ..._core.acquiring.policy import LockPolicy
 from ..._core.base import clock
 from ..._core.base.logs import logger
 from ..._core.errors import LeaseLostError, PermissionDeniedError
+from ..._core.holding.controller import LeaseController
 from ..._core.holding.lease import Lease, get_controller
 from ..._core.holding.scope import STOP_GRACE_S
 from ..._core.interface import tokens
@@ -30,6 +30,8 @@ from ..._core.runtime import ClientRuntime
 from ..signatures import adapt_to_take_lease
 from ..standby import ACCESS_DENIED_MESSAGE, ErrorBackoff
 from ..work import FailureBackoff, RunOutcome, run_work, validate_retry
+from .health import JobHealth
+from .overdue import OverdueWarning
 
 # The tolerance for comparing expiry times. The server rounds TTLs to whole milliseconds, so 10 ms
 # covers the rounding error with a wide margin.
@@ -55,8 +57,8 @@ class JobOptions(TypedDict, total=False):
 class Job:
     """The lock and the function of a job.
 
-    `method_name` is the method that the user called, for error messages. The other arguments are
-    those of `LockClient.run_job`.
+    `method_name` is the method that the user called, for error messages. `health` is told about
+    the job's runs. The other arguments are those of `LockClient.run_job`.
     """
 
     def __init__(
@@ -67,8 +69,10 @@ class Job:
         work: object,
         retry: Backoff,
         method_name: str,
+        health: JobHealth,
     ) -> None:
         self.name = name
+        self.health = health
         self.get_or_create_runtime = get_or_create_runtime
         self.request_timeout = options.request_timeout
         # `run_work` cancels a run after `max_hold`. The lease outlasts the time that the run then
@@ -111,6 +115,8 @@ class Job:
         `use_lease` and only sets the cooldown again.
         """
         self.has_succeeded = False
+        controller = None
+        was_released_by_work = False
         try:
             async with lock as lease:
                 self._has_connected = True
@@ -134,25 +140,27 @@ class Job:
             await self._access_denied_backoff.wait(error)
         finally:
             self.is_in_run = False
+            if controller is not None and not was_released_by_work:
+                self._warn_if_run_may_repeat(controller)
 
-    async def run_work(
-        self, lease: Lease, *, must_keep_lease: bool, overdue_after: float | None
+    async def run_continuously(self, lease: Lease) -> RunOutcome:
+        """Call the function of a job without a schedule once. See `work.run_work`."""
+        return await self._run_work(lease, must_keep_lease=True)
+
+    async def run_on_schedule(
+        self, lease: Lease, *, overdue_after: float, late_by: float = 0.0
     ) -> RunOutcome:
-        """Call the job's function once. See `work.run_work`.
+        """Call the function of a scheduled job once. See `work.run_work`.
 
-        Log a warning if the run lasts `overdue_after` seconds. The other instances only see a busy
-        lock, so nothing else would reveal that a hung run has stopped the schedule.
+        Args:
+            lease: The lease of the current turn.
+            overdue_after: Seconds from now until the run after this one is overdue.
+            late_by: Seconds since this run was due, if that is known.
         """
-        self.is_in_run = True
-        with contextlib.ExitStack() as stack:
-            if overdue_after is not None:
-                loop = asyncio.get_running_loop()
-                timer = loop.call_later(overdue_after, self._warn_overdue, overdue_after)
-                stack.callback(timer.cancel)
-            outcome = await run_work(
-                lease, self._work, must_keep_lease=must_keep_lease, max_hold=self._max_hold
-            )
-        self.has_succeeded = outcome.status == "succeeded"
+        self.health.on_run_started(max(late_by + overdue_after, self._max_hold or 0.0))
+        with contextlib.closing(OverdueWarning(self.name, overdue_after, self._max_hold)):
+            outcome = await self._run_work(lease, must_keep_lease=False)
+        self.health.on_run_ended(has_failed=outcome.status == "failed")
         return outcome
 
     def delay_next_run(self, lease: Lease, next_run_at: float) -> None:
@@ -163,15 +171,6 @@ class Job:
     def log_fatal_error(self, error: Exception) -> None:
         """Log an exception that ends the job."""
         logger.error("Job %r stopped: %s", self.name, error, extra={"lock_name": self.name})
-
-    def _warn_overdue(self, seconds: float) -> None:
-        logger.warning(
-            "Job %r is still running after %.1f s, and its next run is overdue. No instance can "
-            "start the job until this run ends. To cancel runs that hang, use 'max_hold'.",
-            self.name,
-            seconds,
-            extra={"lock_name": self.name},
-        )
 
     def on_refused(self, refused: Refused) -> None:
         """Note that an attempt has found the lock unavailable."""
@@ -202,4 +201,27 @@ class Job:
                 self.name,
                 refused.ttl_left,
                 extra={"lock_name": self.name},
+            )
+
+    async def _run_work(self, lease: Lease, *, must_keep_lease: bool) -> RunOutcome:
+        self.is_in_run = True
+        outcome = await run_work(
+            lease,
+            self._work,
+            must_keep_lease=must_keep_lease,
+            failure_message="Job %r failed: %s",
+            max_hold=self._max_hold,
+        )
+        self.has_succeeded = outcome.status == "succeeded"
+        return outcome
+
+    def _warn_if_run_may_repeat(self, controller: LeaseController) -> None:
+        """After a turn, warn if the server has not confirmed the cooldown of a successful run."""
+        needs_cooldown = self.has_succeeded and clock.now() < self._pending_cooldown_until
+        if needs_cooldown and not controller.releaser.is_confirmed:
+            logger.warning(
+                "Job %r could not record that its run completed, so another instance may repeat "
+                "the run",
+                self.name,
+                extra=controller.log_fields,
             )

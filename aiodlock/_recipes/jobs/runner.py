@@ -10,6 +10,7 @@ A runner is driven by `run_job`, which ends at the first error that the runner d
 by a `BackgroundJob`, which tries again.
 """
 
+import asyncio
 from abc import ABC, abstractmethod
 
 from ..._core.acquiring.policy import LockPolicy
@@ -48,4 +49,8 @@ async def run_job(runner: Runner) -> None:
         # A job usually runs in a task that is not awaited until shutdown, so the exception alone
         # could go unnoticed.
         runner.job.log_fatal_error(error)
+        runner.job.health.on_fatal_error()
+        raise
+    except asyncio.CancelledError:
+        runner.job.health.on_stopped()
         raise

@@ -136,6 +136,7 @@ class CronRunner(Runner):
     async def take_turns(self) -> None:
         """Run the job at each tick until it is stopped."""
         name = self._job.name
+        self._job.health.on_started(self._schedule.find_next(self._handled_until))
         while not self._job.is_stopping:
             # Sleep until the next scheduled run, except in two cases:
             # - The job has just started and has not read its records from the server yet.
@@ -189,9 +190,10 @@ class CronRunner(Runner):
             self._next_tick = self._schedule.find_next(tick)
             self._current_tick = tick
             self._job.backoff.reset()
-        overdue_after = self._find_start_deadline(int(self._next_tick)) - time.time()
-        outcome = await self._job.run_work(
-            lease, must_keep_lease=False, overdue_after=overdue_after
+        now = time.time()
+        overdue_at = self._find_start_deadline(int(self._next_tick))
+        outcome = await self._job.run_on_schedule(
+            lease, overdue_after=overdue_at - now, late_by=now - tick
         )
         retry_delay = self._job.backoff.record(outcome)
         if retry_delay is not None:
@@ -199,6 +201,7 @@ class CronRunner(Runner):
         if outcome.status == "succeeded":
             self._handled_until = tick
             self._unrecorded_tick = tick
+            self._report_success(tick)
             if outcome.cancelled is None:
                 await self._record_with_retries(lease)
             else:
@@ -241,6 +244,7 @@ class CronRunner(Runner):
         # missed while the service was down.
         lower_bound = self._handled_until if self._has_read_records else -math.inf
         if recorded > lower_bound:
+            self._report_recorded_success(recorded)
             self._handled_until = recorded
         if not self._has_read_records and self._may_record_expire_too_soon(recorded):
             self._unrecorded_tick = int(recorded)
@@ -259,6 +263,19 @@ class CronRunner(Runner):
             self._handled_until = last_skipped
             await self._forget_interruption()
         return due.to_run
+
+    def _report_recorded_success(self, recorded: float) -> None:
+        """Report a run that the server has recorded, unless a later one is known to be missing."""
+        is_latest = self._schedule.find_next(recorded) > self._handled_until
+        # The ticks that a new schedule had before it was deployed were never due.
+        is_from_other_schedule = self._schedule.find_next(recorded - 1) != recorded
+        if is_latest or is_from_other_schedule:
+            self._report_success(recorded)
+
+    def _report_success(self, tick: float) -> None:
+        """Report when the next run is due. A long run may have made the job skip some ticks."""
+        handled_until = max(tick, self._find_starting_point(time.time()))
+        self._job.health.on_success(self._schedule.find_next(handled_until))
 
     def _may_record_expire_too_soon(self, recorded: float) -> bool:
         """Return whether the record of the run at `recorded` must be written again.

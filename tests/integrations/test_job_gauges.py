@@ -1,0 +1,114 @@
+"""The gauges of scheduled jobs: their values, and when their series begin and end."""
+
+import asyncio
+import logging
+import time
+from unittest import mock
+
+import pytest
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
+
+from aiodlock import Observer, WrongLockTypeError
+from aiodlock.otel import OtelObserver
+
+
+class Gauges:
+    def __init__(self):
+        self._reader = InMemoryMetricReader()
+        self.observer = OtelObserver(meter_provider=MeterProvider([self._reader]))
+
+    def read_due_in(self):
+        """Map each job's name and `has_succeeded` to the whole seconds until it is due."""
+        return {
+            tuple(point.attributes.values()): round(point.value - time.time())
+            for point in self._read("aiodlock.job.due_time")
+        }
+
+    def read_allowances(self):
+        return [round(point.value) for point in self._read("aiodlock.job.allowance")]
+
+    def _read(self, name):
+        data = self._reader.get_metrics_data()
+        metrics = data.resource_metrics[0].scope_metrics[0].metrics if data else []
+        return [point for each in metrics if each.name == name for point in each.data.data_points]
+
+
+@pytest.fixture
+def gauges():
+    return Gauges()
+
+
+async def take_10_s():
+    await asyncio.sleep(10)
+
+
+async def stop(task):
+    task.cancel()
+    await asyncio.wait([task])
+
+
+async def test_gauges_follow_a_scheduled_job_until_it_is_stopped(make_client, gauges):
+    async with make_client(observer=gauges.observer).job_group() as jobs:
+        await jobs.start("n", take_10_s, every=600)
+        await jobs.start("continuous", take_10_s)
+        await asyncio.sleep(5)
+        assert gauges.read_due_in() == {("n", "false"): -5}
+        assert gauges.read_allowances() == [1200]
+        assert Gauges().read_due_in() == {}
+        await asyncio.sleep(10)
+        assert gauges.read_due_in() == {("n", "true"): 585}
+        assert gauges.read_allowances() == [0]
+    assert gauges.read_due_in() == {}
+    assert gauges.read_allowances() == []
+
+
+async def test_stopping_one_of_two_jobs_with_one_name_keeps_the_series(make_client, gauges):
+    locks = make_client(observer=gauges.observer)
+    old, new = [
+        asyncio.create_task(locks.run_job("n", take_10_s, cron="0 0 1 1 *")) for _ in range(2)
+    ]
+    await asyncio.sleep(1)
+    await stop(old)
+    assert list(gauges.read_due_in()) == [("n", "false")]
+    await stop(new)
+    assert gauges.read_due_in() == {}
+
+
+async def test_job_that_an_error_has_ended_stays_due_until_it_is_replaced(
+    make_client, redis, gauges
+):
+    locks = make_client(observer=gauges.observer)
+    await redis.lpush("aiodlock:{n}", "other data")
+    with pytest.raises(WrongLockTypeError):
+        await locks.run_job("n", take_10_s, every=600)
+    await asyncio.sleep(100)
+    assert gauges.read_due_in() == {("n", "false"): -100}
+    await redis.delete("aiodlock:{n}")
+    job = asyncio.create_task(locks.run_job("n", take_10_s, every=600))
+    await asyncio.sleep(15)
+    await stop(job)
+    assert gauges.read_due_in() == {}
+
+
+async def test_shorter_interval_brings_the_due_time_forward(make_client, gauges):
+    async with make_client().job_group() as jobs:
+        await jobs.start("n", take_10_s, every=86400)
+        await asyncio.sleep(15)
+    async with make_client(observer=gauges.observer).job_group() as jobs:
+        await jobs.start("n", take_10_s, every=600)
+        await asyncio.sleep(0.1)
+        assert gauges.read_due_in() == {("n", "true"): 600}
+
+
+async def test_other_observers_and_the_debug_log_see_only_lock_events(make_client, caplog):
+    caplog.set_level(logging.DEBUG, "aiodlock")
+    observer = mock.Mock(spec=Observer)
+    async with make_client(observer=observer).job_group() as jobs:
+        await jobs.start("n", take_10_s, every=600, ttl=60)
+        await asyncio.sleep(15)
+    events = ["waiting", "acquired", "released", "waiting", "not_acquired"]
+    assert [name for name, _, _ in observer.mock_calls] == events
+    assert [message for message in caplog.messages if "'n'" in message] == [
+        f"{event.replace('_', ' ')}: 'n'" for event in events
+    ]
