@@ -9,6 +9,7 @@ from ..._core.base.validation import to_seconds, validate_seconds
 from ..._core.errors import ServerUnreachableError
 from ..._core.holding.lease import Lease, get_controller
 from ..._core.interface import tokens
+from ..._core.interface.backend import Waiter
 from ..._core.interface.messages import Refused
 from .cooldown_watcher import CooldownWatcher
 from .job import Job
@@ -49,6 +50,9 @@ class IntervalRunner(Runner):
             self._report_success(refused.ttl_left)
         else:
             self._job.health.on_short_cooldown(refused.ttl_left)
+
+    def start_rest(self, waiter: Waiter, refused: Refused, waited_s: float) -> float:
+        return self._watcher.start_rest(waiter, refused, waited_s)
 
     def _report_success(self, cooldown_s: float) -> None:
         due_in = min(cooldown_s, self._every)  # The watcher ends a longer cooldown early.
