@@ -166,6 +166,16 @@ async def test_failing_job_is_hidden_by_neither_a_healthy_job_nor_a_deployment(f
     await fleet.check(35, overdue=since(20))
 
 
+async def test_restart_does_not_hide_a_failure_that_follows_a_success(fleet):
+    options = {"cron": "*/30 * * * *", "misfire_grace": 30}
+    await fleet.deploy(succeeds, **options)
+    await fleet.run_until(15)
+    await fleet.deploy(raises, **options)
+    await fleet.run_until(45)
+    await fleet.deploy(raises, **options)
+    await fleet.check(52, overdue=since(50))
+
+
 async def test_alert_ends_at_the_next_success(fleet):
     await fleet.deploy(raises, every=300)
     await fleet.run_until(14.5)
@@ -280,17 +290,6 @@ async def test_long_run_skips_a_tick_and_its_instance_leaves(fleet):
     await fleet.run_until(33)
     await fleet.stop(1)
     await fleet.check(48)
-
-
-async def test_standby_that_cannot_tell_successes_from_failures(fleet):
-    """With a slow `retry`, no cooldown proves a success, so the standby's time must not count."""
-    options = {"every": 600, "retry": Backoff(initial=60, maximum=3600)}
-    await fleet.deploy(succeeds, **options)
-    await fleet.run_until(1)
-    await fleet.start(succeeds, **options)
-    await fleet.run_until(11)
-    await fleet.stop(1)
-    await fleet.check(22)
 
 
 async def test_resting_standby_outlives_the_instance_that_ran(fleet, resting):

@@ -91,6 +91,19 @@ async def test_job_that_an_error_has_ended_stays_due_until_it_is_replaced(
     assert gauges.read_due_in() == {}
 
 
+async def test_standby_stops_vouching_for_a_time_that_may_be_stale(make_client, gauges):
+    """A cooldown of 50 s could also precede a retry, so it proves no success."""
+    async with make_client(observer=gauges.observer).job_group() as jobs:
+        await jobs.start("n", take_10_s, every=50)
+        async with make_client().job_group() as first, make_client().job_group() as second:
+            await first.start("n", take_10_s, every=50)
+            await second.start("n", take_10_s, every=50)
+            await asyncio.sleep(70)
+            assert gauges.read_due_in() == {("n", "true"): -20}
+            await asyncio.sleep(50)
+            assert gauges.read_due_in() == {("n", "false"): -70}
+
+
 async def test_shorter_interval_brings_the_due_time_forward(make_client, gauges):
     async with make_client().job_group() as jobs:
         await jobs.start("n", take_10_s, every=86400)

@@ -90,8 +90,7 @@ async def test_standby_does_not_rest_while_the_lock_is_held(service, locks):
     async with locks.lock("n", ttl=600):
         await service.start(every=600)
         await asyncio.sleep(20)
-    await asyncio.sleep(0.1)
-    assert service.runs == pytest.approx([20], abs=0.1)
+    assert service.count_polls(10, 20) >= 10
 
 
 async def test_break_starts_one_run_within_30_s_and_the_others_follow_the_new_schedule(
