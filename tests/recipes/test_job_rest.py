@@ -7,7 +7,9 @@ import time
 
 import pytest
 
+from aiodlock import PermissionDeniedError
 from aiodlock._core.acquiring.acquire import AcquireLoop
+from aiodlock._core.inspection import LockInspector
 from aiodlock._core.interface.backend import SupportsQueue
 from tests.support.redis.traffic import logged_warnings
 
@@ -102,6 +104,18 @@ async def test_break_starts_one_run_within_30_s_and_the_others_follow_the_new_sc
     await asyncio.sleep(3700)
     assert service.runs == pytest.approx([0, 90, 3690], abs=0.2)
     assert service.count_polls(121, 3680) == 0
+
+
+async def test_break_is_noticed_even_if_the_cooldown_cannot_be_read(service, locks, monkeypatch):
+    async def deny(_):
+        raise PermissionDeniedError("no reads")
+
+    await service.start(every=3600)
+    await asyncio.sleep(1)
+    assert await locks.lock("n").break_lock()
+    monkeypatch.setattr(LockInspector, "fetch_snapshot", deny)
+    await asyncio.sleep(40)
+    assert service.runs == pytest.approx([0, 30], abs=0.2)
 
 
 async def test_cooldown_that_is_replaced_between_two_checks_ends_the_rest(service, locks):

@@ -73,7 +73,8 @@ class JobGroup:
             options: The options of `LockClient.run_job`, such as `every` or `cron`.
 
         Raises:
-            PermissionDeniedError: The server denied access.
+            PermissionDeniedError: The server denied access. With Sentinel, also if every listed
+                server rejects the client's first login, or is not a Sentinel.
             WrongLockTypeError: The key holds other data or a different type of lock.
             RuntimeError: The group's block has not begun or has ended, or the client is closed or
                 bound to a different event loop.
