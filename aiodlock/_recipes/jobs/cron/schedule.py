@@ -16,7 +16,7 @@ import re
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final, NamedTuple
-from zoneinfo import ZoneInfo, available_timezones
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
 from cronsim import CronSim, CronSimError
 
@@ -26,8 +26,9 @@ _CRON_REQUIREMENT: Final = (
     "'cron' must be a str with five fields (minute, hour, day of month, month, day of week), such "
     "as '0 3 * * *', optionally preceded by a field for seconds"
 )
+_EXAMPLE_ZONE: Final = "Asia/Shanghai"
 _TIMEZONE_REQUIREMENT: Final = (
-    "'timezone' must be a tzinfo or the name of an IANA time zone, such as 'Asia/Shanghai'"
+    f"'timezone' must be a tzinfo or the name of an IANA time zone, such as {_EXAMPLE_ZONE!r}"
 )
 # An expression is validated by searching for a date that matches it. Cron expressions have no year
 # field, so the search can start from this arbitrary date.
@@ -236,9 +237,13 @@ def _get_timezone_advice(name: str) -> str:
     for zone in ("UTC", *available_timezones()):
         if zone != name and _get_letters_and_offset(zone) == wanted:
             return f"Write it exactly as {zone!r}, in the same case and with nothing around it."
+    try:
+        ZoneInfo(_EXAMPLE_ZONE)  # Do not count the zones: a minimal system may have only UTC.
+    except ZoneInfoNotFoundError:
+        return "No time zone database was found. To install one, run `pip install tzdata`."
     return (
-        "If the name is correct, the time zone database may be missing. To install it, run "
-        "`pip install tzdata`."
+        "The time zone database has no such name. Use a name from Python's "
+        "`zoneinfo.available_timezones()`, not an abbreviation or an offset."
     )
 
 
