@@ -28,7 +28,7 @@ from ...._core.acquiring.policy import EXCLUSIVE_POLICY
 from ...._core.acquiring.wait_status import describe_grace_period
 from ...._core.base import clock
 from ...._core.base.logs import logger
-from ...._core.errors import NewServerError, PermissionDeniedError, TransientError
+from ...._core.errors import LockError, NewServerError, PermissionDeniedError, TransientError
 from ...._core.interface import tokens
 from ...._core.interface.backend import Backend
 from ...._core.interface.messages import Acquisition, Granted, Refused, make_wrong_type_error
@@ -51,6 +51,18 @@ class _Record(NamedTuple):
     tick: float
     name: str
     values: set[str]  # With Redlock, each node may store a different value.
+
+
+class LastSuccess(NamedTuple):
+    """What the records say about a job's last successful run.
+
+    Attributes:
+        tick: The run's scheduled time, or None if no run was found.
+        error: Why a record could not be read, or None. That record may hold a later run.
+    """
+
+    tick: int | None = None
+    error: str | None = None
 
 
 class TickRecords:
@@ -81,6 +93,25 @@ class TickRecords:
         with translate_errors(message, name=self._job_name):
             _, newer = await self._read_in_order(backend, now)
         return newer.tick
+
+    async def inspect(self, backend: Backend) -> LastSuccess:
+        """Return the last completed run, for display. Report a failure instead of raising it.
+
+        The two records can be on different Redis Cluster shards, so only one may be readable.
+        """
+        found = await asyncio.gather(*(self._inspect_one(backend, name) for name in self._names))
+        ticks = [each.tick for each in found if each.tick is not None]
+        errors = (each.error for each in found if each.error is not None)
+        return LastSuccess(max(ticks, default=None), next(errors, None))
+
+    async def _inspect_one(self, backend: Backend, name: str) -> LastSuccess:
+        try:
+            with translate_errors(f"Failed to look up {name!r}", name=name):
+                # The reader runs no job, so its clock is no reason to ignore a record.
+                record = await self._read_one(backend, name, now=math.inf)
+        except LockError as error:
+            return LastSuccess(error=str(error))
+        return LastSuccess(int(record.tick) if record.values else None)
 
     async def write(
         self, backend: Backend, holder: str, tick: int, now: float, *, ttl_s: float
