@@ -20,7 +20,8 @@ from .partition_rule import compute_cut_off_time, estimate_replica_silence
 
 # When a stall ends, the primary may answer first. The Sentinels get this long to answer too.
 _VERDICT_DELAY_S: Final = 0.5
-_LAG_PATTERN: Final = re.compile(rb"^slave\d+:.*\blag=(\d+)", re.MULTILINE)
+# During a full sync, a replica is not "online", and its lag is always 0, even if it is silent.
+_LAG_PATTERN: Final = re.compile(rb"^slave\d+:.*\bstate=online,.*\blag=(\d+)", re.MULTILINE)
 _CUT_OFF_MESSAGE: Final = (
     "the primary seems to be cut off by a network partition and may have been replaced, because "
     "its replicas and a majority of the Sentinels became unreachable together"
@@ -99,7 +100,8 @@ class PartitionMonitor(SentinelMonitor):
         await asyncio.sleep(_VERDICT_DELAY_S)
         if lags_s is None:
             return
-        # The primary drops a silent replica after `repl-timeout`, so an empty list is no news.
+        # The primary drops a silent replica after `repl-timeout`, so an empty list is no news. A
+        # replica that comes back with a full sync ends the silence only once it is online.
         if lags_s:
             self._replicas_silent_since = estimate_replica_silence(lags_s, self._probed_at)
         cut_off_time = self._compute_cut_off_time(self._replicas_silent_since)
@@ -111,7 +113,7 @@ class PartitionMonitor(SentinelMonitor):
             self.on_cut_off(self._replicas_silent_since)
 
     async def _fetch_replica_lags(self) -> list[int] | None:
-        """Return each replica's lag in seconds, or None if the primary does not tell."""
+        """Return each online replica's lag in seconds, or None if the primary does not tell."""
         with suppress(TransientError, *CLIENT_ERRORS):
             async with asyncio.timeout(QUERY_TIMEOUT_S):
                 connection = await self._primary_connector.open(self.address)

@@ -11,7 +11,8 @@ A false alarm ends leases and refuses every lock. So the rule accepts only what 
 like, and not what a restart or an old fault looks like. All of these must hold:
 
 1. The primary lists all its replicas as connected but silent. A stopped process closes its
-   connection, so it does not count.
+   connection, so it does not count. A replica in a full sync is left out, because the primary does
+   not report its silence.
 2. Enough Sentinels for a failover have stopped answering, and at least two. A single address can be
    a load balancer, whose failure says nothing about the Sentinels behind it.
 3. Those Sentinels fell silent at about the same time as the replicas. One that the client lost at
@@ -75,7 +76,7 @@ def estimate_replica_silence(lags_s: Iterable[int], asked_at: float) -> float:
     The estimate is never later than the last acknowledgment from a replica.
 
     Args:
-        lags_s: The `lag` of each replica in the primary's `INFO`. There must be at least one.
+        lags_s: The `lag` of each online replica in the primary's `INFO`. There must be one or more.
         asked_at: When the client asked the primary.
     """
     lag_s = min(lags_s)

@@ -16,6 +16,7 @@ from tests.support.servers.redis import (
     SERVICE,
     create_acl_user,
     execute_command,
+    get_info,
     start_sentinels,
 )
 
@@ -137,6 +138,39 @@ async def test_client_is_cut_off_and_recovers_on_the_promoted_replica(network, d
             network.heal()
             await wait_until_usable(locks)
             assert await locks.lock("b").try_acquire() is None
+    await lease.release()
+
+
+async def start_endless_full_sync(network):
+    """Add a replica, and return the proxy through which it waits for the primary's snapshot."""
+    primary = await network.deployment.get_master()
+    await execute_command(primary, "CONFIG", "SET", "repl-diskless-sync", "yes")
+    await execute_command(primary, "CONFIG", "SET", "repl-diskless-sync-delay", 600)
+    link = await network.stack.enter_async_context(ChaosProxy(primary.port, is_resp=False))
+    network.stack.callback(link.heal, deliver=False)
+    options = ("--replica-priority", "0", "--replicaof", HOST, str(link.port))
+    await network.stack.enter_async_context(lock_server(*options))
+
+    async def is_syncing():
+        replica = (await get_info(primary, "replication")).get("slave1", {})
+        return replica.get("state") == "wait_bgsave"
+
+    await wait_until(is_syncing)
+    return link
+
+
+async def test_replica_in_a_full_sync_neither_hides_a_partition_nor_ends_it(network):
+    """The primary reports a lag of 0 for such a replica, even if it is silent."""
+    locks = await network.connect()
+    link = await start_endless_full_sync(network)
+    link.black_hole()
+    lease = await cut_off_holder(network, locks)
+    link.heal()
+    with pytest.raises(ServerUnreachableError, match=CAUSE):
+        await locks.lock("b").acquire(wait_timeout=3)
+    primary = await network.deployment.get_master()
+    await execute_command(primary, "CONFIG", "SET", "repl-diskless-sync-delay", 0)
+    await wait_until_usable(locks)
     await lease.release()
 
 
