@@ -16,7 +16,7 @@ from ....._core.errors import TransientError
 from ..connector import Connector, HostPort
 from ..errors import CLIENT_ERRORS
 from .monitor import QUERY_TIMEOUT_S, MonitorHistory, SentinelMonitor, SentinelReport, get_address
-from .partition_rule import compute_cut_off_time, estimate_replica_silence
+from .partition_rule import compute_cut_off_time, count_failover_votes, estimate_replica_silence
 
 # When a stall ends, the primary may answer first. The Sentinels get this long to answer too.
 _VERDICT_DELAY_S: Final = 0.5
@@ -142,11 +142,10 @@ class PartitionMonitor(SentinelMonitor):
         if not self._last_reports:
             return math.inf
         latest = max(self._last_reports.values(), key=lambda report: report.requested_at)
-        majority = latest.sentinel_count // 2 + 1
         return compute_cut_off_time(
             sentinels_silent_since=self._list_last_answer_times(),
             replicas_silent_since=replicas_silent_since,
-            votes_needed=max(latest.quorum, majority),
+            votes_needed=count_failover_votes(latest.sentinel_count, latest.quorum),
             down_after_s=latest.down_after_s,
         )
 

@@ -31,13 +31,19 @@ from collections.abc import Iterable
 from typing import Final
 
 _PATIENCE_S: Final = 2.0
-_MIN_VOTES: Final = 2  # For condition 2.
+MIN_VOTES: Final = 2  # For condition 2.
 _TOGETHER_S: Final = 5.0  # For condition 3.
 # A replica acknowledges only once a second, so a shorter silence means nothing.
-_MIN_DOWN_AFTER_S: Final = 1.0
+MIN_DOWN_AFTER_S: Final = 1.0
 # A query to a Sentinel takes 2 s to time out. A replica that fell silent together with that
 # Sentinel has at least this lag by then, and a working one does not.
 _SILENT_LAG_S: Final = 2
+
+
+def count_failover_votes(sentinel_count: int, quorum: int) -> int:
+    """Return the number of Sentinels that a failover needs."""
+    majority = sentinel_count // 2 + 1
+    return max(quorum, majority)
 
 
 def compute_cut_off_time(
@@ -62,12 +68,12 @@ def compute_cut_off_time(
         for since in sentinels_silent_since
         if abs(since - replicas_silent_since) < _TOGETHER_S
     )
-    votes_needed = max(votes_needed, _MIN_VOTES)
+    votes_needed = max(votes_needed, MIN_VOTES)
     if len(together) < votes_needed:
         return math.inf
     enough_silent_since = together[votes_needed - 1]  # When the last needed one fell silent.
     partitioned_at = max(enough_silent_since, replicas_silent_since)
-    return partitioned_at + max(down_after_s, _MIN_DOWN_AFTER_S) + _PATIENCE_S
+    return partitioned_at + max(down_after_s, MIN_DOWN_AFTER_S) + _PATIENCE_S
 
 
 def estimate_replica_silence(lags_s: Iterable[int], asked_at: float) -> float:
