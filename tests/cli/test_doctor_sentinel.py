@@ -50,10 +50,15 @@ async def test_sentinel_user_with_the_documented_permissions_gets_no_warning(dep
     rules = ("on", ">secret", "+sentinel|masters", "+sentinel|get-master-addr-by-name")
     for sentinel in deployment.sentinels:
         await execute_command(sentinel, "ACL", "SETUSER", "locker", *rules)
-    report = await run_doctor(f"{deployment.url}?sentinel_username=locker&sentinel_password=secret")
+    url = f"{deployment.url}?sentinel_username=locker&sentinel_password=secret"
+    report = await run_doctor(url)
     assert (report.code, report.kinds) == (0, NOTES | {"check-skipped"})
     assert "SENTINEL MYID" in report.bad["check-skipped"]
     assert "partitions" in report.ok
+
+    for sentinel in deployment.sentinels:
+        await execute_command(sentinel, "ACL", "SETUSER", "locker", "+sentinel|myid")
+    assert (await run_doctor(url)).kinds == NOTES
 
 
 async def test_one_address_cannot_detect_a_partition(deployment):

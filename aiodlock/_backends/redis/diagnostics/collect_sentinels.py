@@ -38,7 +38,7 @@ async def collect_service_facts(url: RedisUrl, timeout: float) -> ServiceFacts:
     return service
 
 
-async def _query(sentinel: Redis, service_name: str) -> SentinelFacts:
+async def _query(sentinel: Any, service_name: str) -> SentinelFacts:
     states = await sentinel.sentinel_masters()
     state = states.get(service_name)
     if state is None:

@@ -49,6 +49,8 @@ async def test_job_does_not_start_until_a_mistake_is_corrected(deployment, failo
         with pytest.raises(PermissionDeniedError, match=r"'sentinel_password'.*not a Sentinel"):
             await jobs.start("report", work)
         with pytest.raises(PermissionDeniedError):
+            await jobs.start("report", work, cron="0 * * * *")
+        with pytest.raises(PermissionDeniedError):
             await locks.run_job("report", work)
         refuse(*deployment.sentinels, reply=None)
         await locks.run_job("report", work)
