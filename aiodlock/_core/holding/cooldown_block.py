@@ -17,24 +17,35 @@ from datetime import timedelta
 from typing import Final
 
 from ..base import clock
+from ..base.logs import logger
 from ..base.validation import validate_ttl
+from ..errors import TransientError
 from ..interface.factory import Feature
 from .controller import LeaseController
 
 # How long before `max_hold` the calls are checked. A short hold has a quarter of its length.
 _MAX_HOLD_LEAD_S: Final = 1.0
+_RETRY_DELAY_S: Final = 0.05
+_NEVER_ENTERED: Final = (
+    "cooldown_on_error() was called for lock %r without a `with` statement, so it protects "
+    "nothing. Make the call inside `with lease.cooldown_on_error(duration):`."
+)
 
 
 class CooldownBlock:
     """Delays the next holder of each lease if an exception or a cancellation leaves the block."""
+
+    _is_unused = False  # Stays False if the constructor raises.
 
     def __init__(self, controllers: Iterable[LeaseController], duration: float | timedelta) -> None:
         self._duration = validate_ttl("duration", duration)
         self._controllers = tuple(controllers)
         for controller in self._controllers:
             _check_supported(controller)
+        self._is_unused = True
 
     def __enter__(self) -> None:
+        self._is_unused = False
         # Record the call before the check. A release in another thread then either sees the call,
         # or makes the check fail.
         for controller in self._controllers:
@@ -57,6 +68,11 @@ class CooldownBlock:
         traceback: types.TracebackType | None,
     ) -> None:
         self._end(has_failed=exc_type is not None)
+
+    def __del__(self) -> None:
+        if self._is_unused:
+            name = self._controllers[0].name
+            logger.warning(_NEVER_ENTERED, name, extra={"lock_name": name})
 
     def _end(self, *, has_failed: bool) -> None:
         for controller in self._controllers:
@@ -98,10 +114,17 @@ def _outlast_max_hold(controller: LeaseController, ends_at: float) -> None:
     if until <= max(ends_at, calls.requested_until) or not controller.is_needed:
         return
     calls.requested_until = until
-    # The response does not matter: the lease is about to end, and its release starts the cooldown.
-    request = controller.runtime.backend.extend(
-        (controller,),
-        ttl_ms=clock.to_milliseconds(until - clock.now()),
-        timeout=controller.options.request_timeout,
-    )
-    controller.runtime.background.start(request, "extending", controller.name)
+    controller.runtime.background.start(_extend(controller, until), "extending", controller.name)
+
+
+async def _extend(controller: LeaseController, until: float) -> None:
+    """Extend the lease on the server only. Repeat the request until the lease ends."""
+    while controller.is_needed:
+        ttl_ms = max(1, clock.to_milliseconds(until - clock.now()))
+        timeout = min(controller.options.request_timeout, controller.remaining)
+        (response,) = await controller.runtime.backend.extend(
+            (controller,), ttl_ms=ttl_ms, timeout=timeout
+        )
+        if not isinstance(response, TransientError):
+            return  # If the server has refused, the release will report that.
+        await asyncio.sleep(_RETRY_DELAY_S)

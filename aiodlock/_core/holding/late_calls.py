@@ -10,7 +10,8 @@ from ..base import clock
 class LateCalls:
     """The open and the failed `Lease.cooldown_on_error` blocks of one lease.
 
-    The methods are thread-safe, because a block can run in any thread.
+    A block can run in any thread, so `begin`, `end` and `compute_end` are thread-safe. The two
+    attributes are for `cooldown_block.py`, which uses them only in the lease's event loop.
 
     Attributes:
         max_hold_timer: The timer that checks the calls shortly before the lease reaches `max_hold`.

@@ -77,15 +77,40 @@ async def test_block_that_ends_normally_sends_nothing_and_delays_nobody(
     assert await read_cooldown_s(locks) is None
 
 
-async def test_released_lease_is_not_kept_alive_until_max_hold(locks):
+@pytest.mark.parametrize("is_handed_over", [False, True])
+async def test_released_lease_is_not_kept_alive_until_max_hold(locks, is_handed_over):
     async with locks.lock("n", max_hold=3600) as lease:
         with lease.cooldown_on_error(5):
             await asyncio.sleep(0)
+        if is_handed_over:
+            await lease.hand_over(within=30)
     controller = weakref.ref(get_controller(lease))
     del lease
     await asyncio.sleep(1)
     gc.collect()
     assert controller() is None
+
+
+async def test_closing_client_covers_a_call_that_it_does_not_cancel(make_client, locks):
+    closing = make_client()
+    lease = await closing.lock("n").acquire()
+    with lease.cooldown_on_error(5):
+        remaining_s = lease.remaining
+        await closing.aclose()
+    assert await read_cooldown_s(locks) == approx_s(remaining_s + 5)
+
+
+@pytest.mark.parametrize("has_failed", [True, False])
+async def test_cooldown_that_a_loss_prevents_is_logged(locks, caplog, has_failed):
+    with pytest.raises(LeaseLostError):
+        async with locks.lock("n", on_lost="raise") as lease:
+            with contextlib.suppress(TimeoutError), lease.cooldown_on_error(5):
+                await lose_lease(locks, "n")
+                if has_failed:
+                    raise TimeoutError
+    warnings = [message for message in caplog.messages if "start the cooldown" in message]
+    assert len(warnings) == has_failed
+    assert all("For another 5.0 s" in warning for warning in warnings)
 
 
 async def test_failed_release_is_repeated_with_the_rest_of_the_cooldown(make_client, proxy, locks):
@@ -143,6 +168,22 @@ async def test_call_that_max_hold_cancels_is_covered(locks, max_hold, share_befo
     assert error.value.reason is LostReason.MAX_HOLD
     assert held_s <= max_hold
     assert await read_cooldown_s(locks) == approx_s(5 - cleanup_s)
+
+
+async def test_short_outage_before_max_hold_does_not_cost_the_cooldown(make_client, proxy, locks):
+    with pytest.raises(LeaseLostError):
+        async with make_client(proxy.url).lock("n", max_hold=4, on_lost="raise") as lease:
+            with contextlib.suppress(TimeoutError):
+                fail_call(lease, 60)
+            await asyncio.sleep(2.95)
+            for _ in range(30):
+                proxy.black_hole()
+                proxy.kill_connections()
+                await asyncio.sleep(0.01)
+            proxy.heal(deliver=False)
+            proxy.kill_connections()
+            await asyncio.sleep(1.75)
+    assert await read_cooldown_s(locks) == approx_s(55)
 
 
 async def test_call_that_failed_before_max_hold_is_covered(locks):
@@ -206,6 +247,18 @@ async def test_multi_lease_that_refuses_the_block_starts_no_cooldown(locks):
             with leases.cooldown_on_error(5):
                 pytest.fail("The call has started")
     assert await read_cooldown_s(locks, "a") is None
+
+
+async def test_forgotten_with_statement_is_logged(locks, caplog):
+    async with locks.lock("n") as lease:
+        with lease.cooldown_on_error(5):
+            pass
+        with pytest.raises(ValueError, match="duration"):
+            lease.cooldown_on_error(0)
+        assert caplog.messages == []
+        lease.cooldown_on_error(5)
+    (warning,) = caplog.messages
+    assert "lock 'n' without a `with` statement" in warning
 
 
 async def test_block_is_not_a_decorator(locks):
