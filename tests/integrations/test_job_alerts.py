@@ -247,7 +247,92 @@ async def test_new_schedule_fails(fleet):
     await fleet.check(112, overdue=since(110))
 
 
+@pytest.mark.parametrize(
+    ("schedule", "minute"),
+    [({"cron": "0 * * * *"}, 140), ({"every": 300}, 94)],
+    ids=["cron", "every"],
+)
+async def test_daily_job_becomes_frequent_and_fails(fleet, schedule, minute):
+    await fleet.deploy(succeeds, **DAILY)
+    await fleet.run_until(80.5)
+    await fleet.deploy(raises, **schedule)
+    await fleet.check(minute + 2, overdue=since(minute), unchecked=[minute - 1])
+
+
+async def test_restart_does_not_hide_the_failure_of_a_new_schedule(fleet):
+    await fleet.deploy(succeeds, **DAILY)
+    await fleet.run_until(15)
+    await fleet.deploy(raises, cron="20 * * * *")
+    await fleet.run_until(37)
+    await fleet.deploy(raises, cron="20 * * * *")
+    await fleet.check(42, overdue=since(40))
+
+
+async def test_instances_with_two_schedules_crash_in_turn(fleet):
+    for minute in range(0, 20, 2):
+        await fleet.run_until(minute + 0.7)
+        await fleet.start(hangs, every=86400 if minute % 4 else 43200)
+        await fleet.run_until(minute + 1.2)
+        await fleet.stop()
+    await fleet.check(20, overdue=since(17))
+
+
+async def test_long_absence_does_not_hide_a_failure(fleet):
+    await fleet.deploy(raises, **DAILY)
+    await fleet.run_until(12.5)
+    await fleet.stop()
+    await fleet.run_until(23.5)
+    await fleet.deploy(raises, **DAILY)
+    await fleet.check(31, overdue=since(29), unchecked=[20])
+
+
+@pytest.mark.parametrize("instances", [1, 2])
+async def test_max_hold_does_not_hide_the_slow_failures_of_a_frequent_job(fleet, instances):
+    await fleet.deploy(takes(200, fails=True), instances, every=60, max_hold=3600)
+    await fleet.check(16, overdue=since(11 if instances == 1 else 12))
+
+
 # Healthy jobs
+
+
+async def test_frequent_job_becomes_daily(fleet):
+    await fleet.deploy(succeeds, every=120)
+    await fleet.run_until(3)
+    await fleet.deploy(succeeds, cron="0 15 * * *")
+    await fleet.check(25)
+
+
+async def test_new_cron_job_is_moved_before_its_first_run(fleet):
+    await fleet.deploy(succeeds, **DAILY)
+    await fleet.run_until(5)
+    await fleet.deploy(succeeds, **DAILY, timezone="America/New_York")
+    await fleet.check(25)
+
+
+async def test_changed_schedule_is_rolled_back(fleet):
+    await fleet.deploy(succeeds, cron="0 * * * *")
+    await fleet.run_until(15)
+    await fleet.deploy(succeeds, **DAILY)
+    await fleet.run_until(80)
+    await fleet.deploy(succeeds, cron="0 * * * *")
+    await fleet.check(95)
+
+
+@pytest.mark.parametrize("every", [5, 60])
+async def test_slow_run_after_a_failure_that_another_instance_made_up_for(fleet, every):
+    runs = []
+
+    async def fail_and_then_take_long():
+        runs.append("first")
+        await (takes(2, fails=True) if len(runs) == 1 else takes(1200))()
+
+    async def succeed():
+        runs.append("second")
+
+    await fleet.start(fail_and_then_take_long, every=every, max_hold=3600)
+    await fleet.start(succeed, every=every, max_hold=3600)
+    await fleet.check(18)
+    assert runs == ["first", "second", "first"]
 
 
 async def test_standby_and_deployments_around_a_tick(fleet):

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import time
+from datetime import timedelta, tzinfo
 from unittest import mock
 
 import pytest
@@ -20,10 +21,15 @@ class Gauges:
 
     def read_due_in(self):
         """Map each job's name and `has_succeeded` to the whole seconds until it is due."""
-        return {
-            tuple(point.attributes.values()): round(point.value - time.time())
-            for point in self._read("aiodlock.job.due_time")
-        }
+        due_in = {}
+        for point in self._read("aiodlock.job.due_time"):
+            name, _, has_succeeded = point.attributes.values()
+            due_in[name, has_succeeded] = round(point.value - time.time())
+        return due_in
+
+    def read_schedules(self):
+        points = self._read("aiodlock.job.due_time")
+        return [point.attributes["aiodlock.job.schedule"] for point in points]
 
     def read_allowances(self):
         return [round(point.value) for point in self._read("aiodlock.job.allowance")]
@@ -61,6 +67,31 @@ async def test_gauges_follow_a_scheduled_job_until_it_is_stopped(make_client, ga
         assert gauges.read_allowances() == [0]
     assert gauges.read_due_in() == {}
     assert gauges.read_allowances() == []
+
+
+class CustomZone(tzinfo):
+    def utcoffset(self, _):
+        return timedelta(hours=2)
+
+    def dst(self, _):
+        return timedelta(0)
+
+
+@pytest.mark.parametrize(
+    ("options", "schedule"),
+    [
+        ({"every": 0.5}, "every 0.5 s"),
+        ({"every": timedelta(days=30)}, "every 2592000 s"),
+        ({"cron": " 0  3 * * *\n"}, "0 3 * * * +0000"),
+        ({"cron": "0 3 * * *", "timezone": "Asia/Shanghai"}, "0 3 * * * Asia/Shanghai"),
+        ({"cron": "0 3 * * *", "timezone": CustomZone()}, "0 3 * * * +0200"),
+    ],
+)
+async def test_schedule_is_named_alike_in_every_process(make_client, gauges, options, schedule):
+    async with make_client(observer=gauges.observer).job_group() as jobs:
+        await jobs.start("n", take_10_s, **options)
+        await asyncio.sleep(1)
+        assert gauges.read_schedules() == [schedule]
 
 
 async def test_stopping_one_of_two_jobs_with_one_name_keeps_the_series(make_client, gauges):

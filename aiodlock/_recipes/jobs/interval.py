@@ -36,7 +36,7 @@ class IntervalRunner(Runner):
         self._watcher = CooldownWatcher(self._lock, self._every)
 
     async def take_turns(self) -> None:
-        self._job.health.on_started(time.time())
+        self._job.health.on_started(f"every {self._every:.15g} s", time.time())
         async with self._watcher.run_in_background():
             while not self._job.is_stopping:
                 await self._job.take_turn(self._lock, self._run_if_due)
@@ -86,7 +86,9 @@ class IntervalRunner(Runner):
         job immediately.
         """
         # A run may outlast `every`, so the next one is overdue only after a second interval.
-        outcome = await self._job.run_on_schedule(lease, overdue_after=2 * self._every)
+        outcome = await self._job.run_on_schedule(
+            lease, next_due_at=time.time() + self._every, overdue_after=2 * self._every
+        )
         next_run_at = outcome.started_at + self._every
         if outcome.status == "succeeded":
             self._report_success(next_run_at - clock.now())

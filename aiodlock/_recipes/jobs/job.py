@@ -148,19 +148,25 @@ class Job:
         return await self._run_work(lease, must_keep_lease=True)
 
     async def run_on_schedule(
-        self, lease: Lease, *, overdue_after: float, late_by: float = 0.0
+        self, lease: Lease, *, next_due_at: float, overdue_after: float, late_by: float = 0.0
     ) -> RunOutcome:
         """Call the function of a scheduled job once. See `work.run_work`.
 
         Args:
             lease: The lease of the current turn.
+            next_due_at: The POSIX timestamp at which the run after this one is due.
             overdue_after: Seconds from now until the run after this one is overdue.
             late_by: Seconds since this run was due, if that is known.
         """
-        self.health.on_run_started(max(late_by + overdue_after, self._max_hold or 0.0))
+        # The run counts as hung once the next one is overdue. The allowance starts when this run
+        # was due, so it includes the time that has passed since then.
+        allowance_s = late_by + overdue_after
+        if self._max_hold is not None:  # The user expects that a run can take this long.
+            allowance_s = max(allowance_s, self._max_hold)
+        self.health.on_run_started(allowance_s)
         with contextlib.closing(OverdueWarning(self.name, overdue_after, self._max_hold)):
             outcome = await self._run_work(lease, must_keep_lease=False)
-        self.health.on_run_ended(has_failed=outcome.status == "failed")
+        self.health.on_run_ended(next_due_at, has_failed=outcome.status == "failed")
         return outcome
 
     def delay_next_run(self, lease: Lease, next_run_at: float) -> None:
@@ -194,10 +200,10 @@ class Job:
         if self.is_too_long_for_retry(refused.ttl_left) and not self._has_warned_about_cooldown:
             self._has_warned_about_cooldown = True
             logger.warning(
-                "Job %r is delayed for %.0f s, because its lock is in cooldown. A previous run "
-                "used the 'every' or 'min_hold' option, which keeps the lock unavailable "
-                "after it is released. To start the job now, end the cooldown with "
-                "`aiodlock break`.",
+                "Job %r is delayed for %.0f s, because its lock is in cooldown. The cause is the "
+                "'every' or 'min_hold' option of an earlier holder, or a call that failed in "
+                "cooldown_on_error(). Such a call can still take effect. If you can rule that "
+                "out, end the cooldown with `aiodlock break` to start the job now.",
                 self.name,
                 refused.ttl_left,
                 extra={"lock_name": self.name},

@@ -15,6 +15,7 @@ import time
 from collections.abc import Coroutine
 from datetime import timedelta, tzinfo
 from typing import Any, Final
+from zoneinfo import ZoneInfo
 
 from ...._core.base import clock
 from ...._core.base.logs import logger
@@ -41,6 +42,14 @@ _FAILURE_NOTICE_S: Final = 3.0  # Waiting instances poll about once per second.
 # After an outage, a service uses the record to report the runs that it missed. The value must be at
 # least `MAX_CLOCK_SKEW_S`, or an instance whose clock is behind could repeat a completed run.
 _RECORD_RETENTION_S: Final = _DAY_S
+
+
+def _describe_schedule(cron: str, schedule: CronSchedule) -> str:
+    """Return a text that is the same in every process that has this schedule."""
+    epoch = schedule.to_datetime(0)
+    # The text of another kind of tzinfo can contain its memory address, so use its offset instead.
+    zone_name = epoch.tzinfo.key if isinstance(epoch.tzinfo, ZoneInfo) else None
+    return " ".join([*cron.split(), zone_name or f"{epoch:%z}"])
 
 
 class _Takeover:
@@ -101,6 +110,7 @@ class CronRunner(Runner):
     ) -> None:
         super().__init__(job)
         self._schedule = CronSchedule(cron, timezone)
+        self._description = _describe_schedule(cron, self._schedule)
         self._records = TickRecords(job.name, job.request_timeout)
         if misfire_grace is None:
             misfire_grace = _DEFAULT_MISFIRE_GRACE_S
@@ -136,7 +146,8 @@ class CronRunner(Runner):
     async def take_turns(self) -> None:
         """Run the job at each tick until it is stopped."""
         name = self._job.name
-        self._job.health.on_started(self._schedule.find_next(self._handled_until))
+        first_due_at = self._schedule.find_next(self._handled_until)
+        self._job.health.on_started(self._description, first_due_at)
         while not self._job.is_stopping:
             # Sleep until the next scheduled run, except in two cases:
             # - The job has just started and has not read its records from the server yet.
@@ -193,7 +204,7 @@ class CronRunner(Runner):
         now = time.time()
         overdue_at = self._find_start_deadline(int(self._next_tick))
         outcome = await self._job.run_on_schedule(
-            lease, overdue_after=overdue_at - now, late_by=now - tick
+            lease, next_due_at=self._next_tick, overdue_after=overdue_at - now, late_by=now - tick
         )
         retry_delay = self._job.backoff.record(outcome)
         if retry_delay is not None:
@@ -265,11 +276,13 @@ class CronRunner(Runner):
         return due.to_run
 
     def _report_recorded_success(self, recorded: float) -> None:
-        """Report a run that the server has recorded, unless a later one is known to be missing."""
-        is_latest = self._schedule.find_next(recorded) > self._handled_until
-        # The ticks that a new schedule had before it was deployed were never due.
-        is_from_other_schedule = self._schedule.find_next(recorded - 1) != recorded
-        if is_latest or is_from_other_schedule:
+        """Report the success of the tick `recorded`, unless the job has missed a tick since.
+
+        A new instance starts after the ticks that it is too late for. If one of them is missing
+        from the records, reporting a success would move the due time past it, and end the alert.
+        """
+        has_missed_tick = self._schedule.find_next(recorded) <= self._handled_until
+        if not has_missed_tick:
             self._report_success(recorded)
 
     def _report_success(self, tick: float) -> None:
