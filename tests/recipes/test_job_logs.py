@@ -131,3 +131,23 @@ async def test_group_does_not_warn_if_its_block_waits_or_raises_or_has_no_jobs(l
     async with locks.job_group():
         pass
     assert logged_warnings(caplog) == []
+
+
+async def start_with_gather(jobs):
+    await asyncio.gather(*(jobs.start(name, do_nothing, every=60) for name in "abc"))
+
+
+async def start_with_task_group(jobs):
+    async with asyncio.TaskGroup() as group:
+        for name in "abc":
+            group.create_task(jobs.start(name, do_nothing, every=60))
+
+
+@pytest.mark.parametrize("start", [start_with_gather, start_with_task_group])
+@pytest.mark.parametrize("waits", [True, False])
+async def test_group_also_warns_if_other_tasks_have_started_its_jobs(locks, caplog, start, waits):
+    async with locks.job_group() as jobs:
+        await start(jobs)
+        if waits:
+            await asyncio.sleep(0)
+    assert len(find_warnings(caplog, "wait inside the block")) == (not waits)

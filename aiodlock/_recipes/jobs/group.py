@@ -40,7 +40,8 @@ class JobGroup:
         self._jobs: dict[str, BackgroundJob] = {}
         # Until the server responds to this job, later jobs share its deadline for a response.
         self._first_in_line: BackgroundJob | None = None
-        # The task that `start` has just returned to, until that task next waits for anything.
+        # The task that `start` has just returned to, until that task next waits for anything. If
+        # the task ends instead, as under `gather()`, it is kept until its parent has resumed.
         self._starting_task: asyncio.Task[Any] | None = None
 
     async def start(
@@ -92,7 +93,8 @@ class JobGroup:
             if not job.has_started and self._jobs.get(job.name) is job:
                 del self._jobs[job.name]
         self._starting_task = asyncio.current_task()
-        asyncio.get_running_loop().call_soon(self._forget_starting_task)
+        if self._starting_task is not None:
+            asyncio.get_running_loop().call_soon(self._after_start, self._starting_task)
 
     async def __aenter__(self) -> Self:
         await yield_on_error(self._open)
@@ -168,11 +170,21 @@ class JobGroup:
             self._first_in_line = job
         return self._first_in_line.response_due_at
 
-    def _forget_starting_task(self) -> None:
-        self._starting_task = None
+    def _after_start(self, task: asyncio.Task[Any]) -> None:
+        if not task.done():
+            self._forget_starting_task(task)
+            return
+        # The task's earlier callbacks wake its parent, which therefore runs before this call does.
+        loop = task.get_loop()
+        task.add_done_callback(lambda _: loop.call_soon(self._forget_starting_task, task))
+
+    def _forget_starting_task(self, task: asyncio.Task[Any]) -> None:
+        if self._starting_task is task:
+            self._starting_task = None
 
     def _warn_if_block_did_not_wait(self) -> None:
-        if self._starting_task is asyncio.current_task():
+        task = self._starting_task
+        if task is not None and (task.done() or task is asyncio.current_task()):
             logger.warning(_BLOCK_DID_NOT_WAIT)
 
     async def _let_runs_finish(self, jobs: Sequence[BackgroundJob]) -> None:
