@@ -11,6 +11,10 @@ import time
 from datetime import datetime
 
 import pytest
+
+# The quick tests collect this file without the `deep` group, to check the mutation catalog.
+pytest.importorskip("opentelemetry.exporter.prometheus")
+
 from opentelemetry.exporter.prometheus import PrometheusMetricReader
 from opentelemetry.sdk.metrics import MeterProvider
 from prometheus_client import CollectorRegistry, generate_latest
