@@ -50,9 +50,18 @@ hangs = takes(10**9)
 
 
 class Fleet:
-    """The instances of a service that has the job "report", and their scrapes so far."""
+    """The instances of a service that has the job "report", and their scrapes so far.
+
+    Attributes:
+        namespace: The label that Prometheus gives to new instances, and that alerts must have.
+        has_collector: Whether the samples are pushed, so that nothing marks a series as stale.
+        recorded: The last value that earlier rules recorded for each series, in minute 0.
+    """
 
     def __init__(self, make_client, folder):
+        self.namespace = None
+        self.has_collector = False
+        self.recorded = {}
         self._make_client = make_client
         self._folder = folder
         self._numbers = itertools.count()
@@ -65,18 +74,19 @@ class Fleet:
         provider = MeterProvider(
             [PrometheusMetricReader(registry=registry)], shutdown_on_exit=False
         )
-        locks = self._make_client(*url, observer=OtelObserver(meter_provider=provider))
+        observer = OtelObserver(meter_provider=provider)
+        locks = self._make_client(*url, observer=observer, prefix=f"{self.namespace}:")
         stack = contextlib.AsyncExitStack()
         await stack.enter_async_context(locks)
         jobs = await stack.enter_async_context(locks.job_group(shutdown_timeout=0))
-        self._instances[next(self._numbers)] = (registry, stack)
+        self._instances[next(self._numbers)] = (registry, stack, self._labels)
         await jobs.start("report", work, **options)
         return jobs
 
     async def stop(self, count=None):
         """Stop the `count` oldest instances, or all of them."""
         for number in list(self._instances)[:count]:
-            _, stack = self._instances.pop(number)
+            _, stack, _ = self._instances.pop(number)
             await stack.aclose()
 
     async def deploy(self, work, instances=1, **options):
@@ -95,7 +105,7 @@ class Fleet:
         """Run until a minute, and assert in exactly which minutes each alert has been firing."""
         await self.run_until(until)
         checks = [
-            build_check(alert, minute, is_firing=minute in minutes)
+            build_check(alert, minute, self._labels, is_firing=minute in minutes)
             for alert, minutes in (("LockJobOverdue", overdue), ("LockJobGone", gone))
             for minute in range(until + 1)
             if minute not in unchecked
@@ -107,32 +117,37 @@ class Fleet:
         tests.write_text(json.dumps({"rule_files": [str(rules)], "tests": [case]}))
         run_promtool("test", "rules", tests)
 
+    @property
+    def _labels(self):
+        return {"job": "shop", "namespace": self.namespace} if self.namespace else {"job": "shop"}
+
     def _scrape(self):
-        for number, (registry, _) in self._instances.items():
+        for number, (registry, _, target_labels) in self._instances.items():
             for family in text_string_to_metric_families(generate_latest(registry).decode()):
                 if family.type != "gauge" or not family.name.startswith("aiodlock_job"):
                     continue
                 origin = START if "due_time" in family.name else 0  # promtool's clock starts at 0.
                 for sample in family.samples:
-                    labels = {**sample.labels, "job": "shop", "instance": number}
+                    labels = {**sample.labels, **target_labels, "instance": number}
                     selector = ",".join(f'{label}="{value}"' for label, value in labels.items())
                     yield f"{sample.name}{{{selector}}}", round(sample.value - origin)
 
     def _list_series(self):
-        series = []
+        series = [{"series": name, "values": str(value)} for name, value in self.recorded.items()]
+        ending = "_" if self.has_collector else "stale"
         for name in set(itertools.chain(*self._scrapes)):
             values = [
-                str(scrape.get(name, "stale" if name in previous else "_"))
+                str(scrape.get(name, ending if name in previous else "_"))
                 for previous, scrape in itertools.pairwise([{}, *self._scrapes])
             ]
             series.append({"series": name, "values": " ".join(values)})
         return series
 
 
-def build_check(alert, minute, *, is_firing):
+def build_check(alert, minute, labels, *, is_firing):
     severity, summary = ALERTS[alert]
     expected = {
-        "exp_labels": {"job": "shop", "aiodlock_job_name": "report", "severity": severity},
+        "exp_labels": {**labels, "aiodlock_job_name": "report", "severity": severity},
         "exp_annotations": {"summary": summary},
     }
     alerts = [expected] if is_firing else []
@@ -226,6 +241,38 @@ async def test_instances_of_a_daily_job_keep_crashing_in_its_run(fleet, period):
     await fleet.check(24, overdue=since(13 if period == 6 else 15))
 
 
+@pytest.mark.parametrize("has_collector", [False, True])
+async def test_each_run_crashes_its_process_after_one_export(fleet, has_collector):
+    """Without a staleness marker, each dead process's allowance counts for five more minutes."""
+    fleet.has_collector = has_collector
+    for minute in range(0, 30, 6):
+        await fleet.run_until(minute + 0.1)
+        await fleet.start(hangs, every=86400)
+        await fleet.run_until(minute + 1.2)
+        await fleet.stop()
+    await fleet.check(30, overdue=since(16), unchecked=range(11, 16))
+
+
+@pytest.mark.parametrize("namespace", ["production", None])
+async def test_healthy_job_in_another_namespace_hides_nothing(fleet, namespace):
+    fleet.namespace = "staging"
+    await fleet.start(succeeds, every=300)
+    fleet.namespace = namespace
+    await fleet.start(raises, every=300)
+    await fleet.check(14, overdue=since(11))
+
+
+async def test_job_is_gone_from_one_of_two_namespaces(fleet):
+    fleet.namespace = "production"
+    await fleet.start(succeeds, every=20)
+    fleet.namespace = "staging"
+    await fleet.start(succeeds, every=20)
+    await fleet.run_until(3.1)
+    await fleet.stop(1)
+    fleet.namespace = "production"
+    await fleet.check(20, gone=since(17), unchecked=[16])
+
+
 async def test_removed_job_gets_only_the_warning(fleet):
     await fleet.deploy(succeeds, every=20)
     await fleet.run_until(3.1)
@@ -297,6 +344,29 @@ async def test_max_hold_does_not_hide_the_slow_failures_of_a_frequent_job(fleet,
 
 
 # Healthy jobs
+
+
+@pytest.mark.parametrize("namespace", ["production", None])
+async def test_upgrade_from_the_rules_without_namespaces(fleet, namespace):
+    """If Prometheus is restarted to load the rules, it does not mark the old records as stale."""
+    job = 'job="shop",aiodlock_job_name="report"'
+    schedule = f'{job},aiodlock_job_schedule="every 300"'
+    fleet.recorded = {
+        f"aiodlock:job_schedule:present{{{schedule}}}": 1,
+        f"aiodlock:job_schedule_previous_due_time:seconds{{{schedule}}}": 6,
+        f"aiodlock:job_schedule_due_time:seconds{{{schedule}}}": 6,
+        f"aiodlock:job_due_time:seconds{{{job}}}": 6,
+        f"aiodlock:job_allowance:seconds{{{job}}}": 0,
+    }
+    fleet.namespace = namespace
+    await fleet.deploy(succeeds, every=300)
+    await fleet.check(30)
+
+
+async def test_slow_run_is_exported_through_a_collector(fleet):
+    fleet.has_collector = True
+    await fleet.deploy(takes(1500), **DAILY)
+    await fleet.check(45)
 
 
 async def test_frequent_job_becomes_daily(fleet):

@@ -60,13 +60,22 @@ async def test_gauges_follow_a_scheduled_job_until_it_is_stopped(make_client, ga
         await jobs.start("continuous", take_10_s)
         await asyncio.sleep(5)
         assert gauges.read_due_in() == {("n", "false"): -5}
-        assert gauges.read_allowances() == [1200]
+        assert gauges.read_allowances() == [600]
         assert Gauges().read_due_in() == {}
         await asyncio.sleep(10)
         assert gauges.read_due_in() == {("n", "true"): 585}
         assert gauges.read_allowances() == [0]
     assert gauges.read_due_in() == {}
     assert gauges.read_allowances() == []
+
+
+async def test_run_gets_its_full_allowance_only_after_2_minutes(make_client, gauges):
+    async with make_client(observer=gauges.observer).job_group(shutdown_timeout=0) as jobs:
+        await jobs.start("n", asyncio.Event().wait, every=600)
+        await asyncio.sleep(115)
+        assert gauges.read_allowances() == [600]
+        await asyncio.sleep(10)
+        assert gauges.read_allowances() == [1200]
 
 
 class CustomZone(tzinfo):
@@ -156,3 +165,19 @@ async def test_other_observers_and_the_debug_log_see_only_lock_events(make_clien
     assert [message for message in caplog.messages if "'n'" in message] == [
         f"{event.replace('_', ' ')}: 'n'" for event in events
     ]
+
+
+async def test_error_in_the_observer_is_logged_once_and_does_not_stop_the_job(
+    make_client, gauges, caplog
+):
+    work = mock.AsyncMock()
+    broken = OtelObserver()
+    broken._on_job_status = mock.Mock(side_effect=KeyError)
+    async with make_client(observer=[broken, gauges.observer]).job_group() as jobs:
+        await jobs.start("n", work, every=60)
+        await asyncio.sleep(90)
+        assert gauges.read_due_in() == {("n", "true"): 30}
+    assert work.await_count == 2
+    (record,) = caplog.records
+    assert record.exc_info[0] is KeyError
+    assert record.lock_name == "n"

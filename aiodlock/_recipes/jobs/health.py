@@ -27,6 +27,7 @@ class JobHealth:
         self._due_at: float | None = None
         self._is_due_time_confirmed = False
         self._allowance_s = 0.0
+        self._run_started_at = -math.inf
         self._allowed_if_due_from = -math.inf
 
     def on_started(self, schedule: str, due_at: float) -> None:
@@ -56,6 +57,7 @@ class JobHealth:
     def on_run_started(self, allowance_s: float) -> None:
         """Allow a run to last until `allowance_s` after it was due."""
         self._allowance_s = allowance_s
+        self._run_started_at = time.time()
         self._report("active")
 
     def on_run_ended(self, next_due_at: float, *, has_failed: bool) -> None:
@@ -82,6 +84,7 @@ class JobHealth:
                 due_at=self._due_at,
                 is_due_time_confirmed=self._is_due_time_confirmed,
                 allowance_s=self._allowance_s,
+                run_started_at=self._run_started_at,
                 allowed_if_due_from=self._allowed_if_due_from,
             )
             self._dispatcher.report_job(status)
