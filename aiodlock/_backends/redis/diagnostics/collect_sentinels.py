@@ -9,7 +9,7 @@ from redis.asyncio.sentinel import MasterNotFoundError
 from redis.exceptions import ResponseError
 
 from ..connection.resp import decode_text
-from ..connection.sentinel.failures import classify_failure
+from ..connection.sentinel.failures import classify_failure, describe_unknown_service
 from ..url import RedisUrl, close_client
 from .facts import SentinelFacts, ServiceFacts
 
@@ -42,7 +42,7 @@ async def _query(sentinel: Any, service_name: str) -> SentinelFacts:
     states = await sentinel.sentinel_masters()
     state = states.get(service_name)
     if state is None:
-        raise MasterNotFoundError("unknown service name")
+        raise MasterNotFoundError(describe_unknown_service(states))
     sentinel_id = None
     with suppress(ResponseError):  # Locks do not need this command, so an ACL may deny it.
         sentinel_id = decode_text(await sentinel.execute_command("SENTINEL", "MYID"))

@@ -1,7 +1,9 @@
 """A mistake in the Sentinels' addresses or credentials is raised at once, but an outage is not."""
 
 import asyncio
+import time
 from contextlib import AsyncExitStack
+from functools import partial
 
 import pytest
 from redis.asyncio.sentinel import MasterNotFoundError
@@ -65,6 +67,43 @@ async def test_rejection_is_an_outage_while_another_sentinel_is_down(deployment,
         await jobs.start("report", work, every=60)
         with pytest.raises(ServerUnreachableError, match="'sentinel_password'"):
             await locks.lock("a").acquire(wait_timeout=30)
+
+
+def reject_first_logins(deployment, monkeypatch, count):
+    def reject_or_respond(sentinel, respond, request):
+        sentinel.refusal = WRONG_PASSWORD if sentinel.queries < count else None
+        return respond(request)
+
+    for sentinel in deployment.sentinels:
+        respond = partial(reject_or_respond, sentinel, sentinel.respond)
+        monkeypatch.setattr(sentinel, "respond", respond)
+
+
+async def test_one_rejection_is_no_mistake(deployment, monkeypatch):
+    """Behind a load balancer, the next connection can reach a Sentinel that accepts the login."""
+    reject_first_logins(deployment, monkeypatch, 2)
+    async with LockClient(deployment.redis()) as locks:
+        await locks.run_job("report", work)
+
+
+async def test_concurrent_callers_do_not_use_up_the_repeated_logins(deployment, monkeypatch):
+    reject_first_logins(deployment, monkeypatch, 4)
+    async with LockClient(deployment.redis()) as locks, locks.job_group() as jobs:
+        await asyncio.gather(*(jobs.start(f"job{n}", work, every=60) for n in range(30)))
+        await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize("reply_delay_s", [0.001, 0.1])
+async def test_wrong_password_fails_within_a_second(deployment, reply_delay_s):
+    refuse(*deployment.sentinels)
+    for sentinel in deployment.sentinels:
+        sentinel.delay_s = reply_delay_s
+    async with LockClient(deployment.redis()) as locks, locks.job_group() as jobs:
+        started_at = time.monotonic()
+        with pytest.raises(PermissionDeniedError):
+            await jobs.start("report", work)
+        assert time.monotonic() - started_at < 1
+    assert all(sentinel.queries <= 16 for sentinel in deployment.sentinels)
 
 
 async def test_error_that_shows_no_mistake_is_an_outage(deployment):
@@ -146,3 +185,19 @@ async def test_every_interface_names_the_mistake(ports, capsys, monkeypatch, ser
     report = await run_doctor(url)
     assert report.code == 2
     assert advice in report.bad["sentinel-refused"]
+
+
+@pytest.mark.realtime
+async def test_data_server_with_a_password_gets_advice_about_the_port():
+    async with lock_server("--requirepass", "right") as redis:
+        url = f"redis+sentinel://:right@{HOST}:{redis.port}/{SERVICE}"
+        async with LockClient.from_url(url, request_timeout=HANG_TIMEOUT_S) as locks:
+            with pytest.raises(PermissionDeniedError, match=r"'sentinel_password', and the port"):
+                await locks.lock("a").acquire()
+
+
+@pytest.mark.realtime
+async def test_doctor_names_the_services_if_the_url_has_another(ports):
+    url = f"redis+sentinel://{HOST}:{ports['sentinel']}/typo?sentinel_password=right"
+    report = await run_doctor(url)
+    assert f"known names: {SERVICE!r}" in report.bad["unknown-service"]
