@@ -9,6 +9,7 @@ from typing import Any, Final, Literal, Self, Unpack
 
 from ..._core.base.logs import logger
 from ..._core.base.tasks import can_await_during_exit, wait_shielded, yield_on_error
+from ..._core.base.validation import warn_if_template
 from ..._core.holding.lease import Lease
 from .background import BackgroundJob
 from .job import JobOptions
@@ -83,7 +84,7 @@ class JobGroup:
                 name.
             UnsupportedFeatureError: `every` or `cron` is given and the backend is ZooKeeper.
         """
-        job = await yield_on_error(self._add_job, name, work, options)
+        job = await yield_on_error(self._add_job, warn_if_template(name), work, options)
         try:
             await job.wait_until_started(self._choose_response_deadline(job))
         except BaseException as error:
