@@ -21,6 +21,7 @@ ZOOKEEPER_EXCLUSIONS = {
             "own_cooldown_confirms_a_repeated_release",
             "inspect_and_listing_report_a_cooldown",
             "failed_call_starts_a_cooldown",
+            "cancelled_release_logs_the_cooldown_that_it_has_started",
             "cooldown_of_a_failed_call_outlasts_max_hold",
             "shorter_job_interval_takes_effect",
             "periodic_job_never_runs_early",

@@ -23,7 +23,8 @@ from ..errors import TransientError
 from ..interface.factory import Feature
 from .controller import LeaseController
 
-# How long before `max_hold` the calls are checked. A short hold has a quarter of its length.
+# How long before the lease's last deadline the calls are checked. A short hold has a quarter of its
+# length.
 _MAX_HOLD_LEAD_S: Final = 1.0
 _RETRY_DELAY_S: Final = 0.05
 _NEVER_ENTERED: Final = (
@@ -83,35 +84,55 @@ def _check_supported(controller: LeaseController) -> None:
     controller.runtime.factory.check_feature_supported(Feature.COOLDOWN, "cooldown_on_error()")
     if controller.access is not None:
         kind = "a read-write lock or a semaphore"
+        # A second lock would neither count as a permit, nor keep readers and writers apart.
+        advice = (
+            "After a timeout, wait inside this lock's block until the call can no longer take "
+            "effect."
+        )
     elif controller.options.is_supervised:
         # A job's cooldown is its schedule, which other instances may shorten.
         kind = "a job or a partitioner"
+        advice = (
+            "Make the call under a second lock, from lock() with another name, and use that "
+            "lock's lease."
+        )
     else:
         return
     raise RuntimeError(
         f"Cannot start a cooldown for {controller.name!r}: the lease of {kind} does not support "
-        "cooldown_on_error(). Make the call under a second lock, from lock() with another name, "
-        "and use that lock's lease."
+        f"cooldown_on_error(). {advice}"
     )
 
 
 def _watch_max_hold(controller: LeaseController, max_hold: float) -> None:
+    if controller.releaser.track_late_calls().max_hold_timer is None:
+        _wait_for_last_deadline(controller, lead_s=min(_MAX_HOLD_LEAD_S, max_hold / 4))
+
+
+def _wait_for_last_deadline(controller: LeaseController, lead_s: float) -> None:
+    """Check the calls `lead_s` before the lease's last deadline. Sets a timer until then."""
     calls = controller.releaser.track_late_calls()
-    if calls.max_hold_timer is not None or not controller.is_needed:
+    calls.stop_timer()
+    if not controller.is_needed:
         return
-    ends_at = controller.acquired_at + max_hold
-    check_at = ends_at - min(_MAX_HOLD_LEAD_S, max_hold / 4)
-    calls.max_hold_timer = asyncio.get_running_loop().call_later(
-        check_at - clock.now(), _outlast_max_hold, controller, ends_at
+    delay_s = controller.last_deadline - lead_s - clock.now()
+    if delay_s <= clock.TIMER_TICK_S:
+        _outlast_max_hold(controller)
+        return
+    # The current deadline can turn out to be the last one, so look again before it. A short TTL or
+    # an outage can put it closer than `lead_s`, which must not make the timer spin.
+    look_again_s = max(controller.remaining - lead_s, lead_s / 4)
+    calls.max_hold_timer = controller.loop.call_later(
+        min(delay_s, look_again_s), _wait_for_last_deadline, controller, lead_s
     )
 
 
-def _outlast_max_hold(controller: LeaseController, ends_at: float) -> None:
-    """Ask the server to keep the lease beyond `ends_at`, if a call could take effect after that."""
+def _outlast_max_hold(controller: LeaseController) -> None:
+    """Ask the server to keep the lease beyond its last deadline, if a call could outlast that."""
     calls = controller.releaser.track_late_calls()
-    calls.stop_timer()
+    ends_at = controller.last_deadline
     until = calls.compute_end(open_calls_fail_at=ends_at)
-    if until <= max(ends_at, calls.requested_until) or not controller.is_needed:
+    if until <= max(ends_at, calls.requested_until):
         return
     calls.requested_until = until
     controller.runtime.background.start(_extend(controller, until), "extending", controller.name)

@@ -7,6 +7,7 @@ import math
 import time
 import weakref
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 
@@ -17,6 +18,7 @@ from aiodlock import (
     LostReason,
 )
 from aiodlock.testing import lose_lease
+from tests.backends.redis.harness import memory_harness
 from tests.support.cancellation import cancel_at_every_step
 from tests.support.internals import get_controller
 from tests.support.late_calls import FAILURES, fail_call, timed_out
@@ -113,6 +115,27 @@ async def test_cooldown_that_a_loss_prevents_is_logged(locks, caplog, has_failed
     assert all("For another 5.0 s" in warning for warning in warnings)
 
 
+async def test_cooldown_is_logged_once_with_its_duration(locks, caplog):
+    lease = await locks.lock("n").acquire()
+    with contextlib.suppress(TimeoutError):
+        fail_call(lease, timedelta(5))
+    await asyncio.gather(lease.release(), lease.release())
+    (record,) = caplog.records
+    assert (record.levelname, record.lock_name) == ("WARNING", "n")
+    assert record.message.startswith("Lock 'n' is in cooldown for 432000.0 s")
+
+
+async def test_cooldown_that_no_call_has_lengthened_is_not_logged(locks, caplog):
+    await timed_out(locks, "n", 5, min_hold=20)
+    async with locks.lock("ended normally", min_hold=20) as lease:
+        with lease.cooldown_on_error(60):
+            pass
+    async with locks.job_group() as jobs:
+        await jobs.start("job", mock.AsyncMock(), every=60)
+        await asyncio.sleep(1)
+    assert caplog.messages == []
+
+
 async def test_failed_release_is_repeated_with_the_rest_of_the_cooldown(make_client, proxy, locks):
     with pytest.raises(TimeoutError):
         async with make_client(proxy.url).lock("n") as lease:
@@ -168,6 +191,53 @@ async def test_call_that_max_hold_cancels_is_covered(locks, max_hold, share_befo
     assert error.value.reason is LostReason.MAX_HOLD
     assert held_s <= max_hold
     assert await read_cooldown_s(locks) == approx_s(5 - cleanup_s)
+
+
+async def fail_at_max_hold(lease):
+    """Hang in a call until the block is cancelled, and then use nearly all of its duration."""
+    try:
+        with lease.cooldown_on_error(5):
+            await asyncio.Event().wait()
+    finally:
+        await asyncio.sleep(4.5)
+
+
+@pytest.mark.parametrize("node_count", [1, 3])
+@pytest.mark.parametrize("ttl", [1, 2, 30, 180, 3600])
+@pytest.mark.parametrize("ttls_until_max_hold", [1, 1.4, 3])
+async def test_call_is_covered_at_max_hold_with_any_ttl(node_count, ttl, ttls_until_max_hold):
+    """The margin for clock drift is 1% of the TTL, so it can end the lease many seconds early."""
+    async with memory_harness(node_count) as harness:
+        locks = await harness.new_client()
+        with pytest.raises(LeaseLostError) as error:
+            async with locks.lock("n", ttl=ttl, max_hold=ttls_until_max_hold * ttl) as lease:
+                await fail_at_max_hold(lease)
+        assert error.value.reason is LostReason.MAX_HOLD
+        assert await read_cooldown_s(locks) == approx_s(0.5)
+
+
+@pytest.mark.parametrize(
+    ("ttl", "auto_extend", "extension"), [(600, False, None), (30, False, 600), (30, True, 600)]
+)
+async def test_call_is_covered_if_the_lease_gets_all_of_max_hold_at_once(
+    locks, ttl, auto_extend, extension
+):
+    with pytest.raises(LeaseLostError):
+        async with locks.lock("n", ttl=ttl, auto_extend=auto_extend, max_hold=600) as lease:
+            with lease.cooldown_on_error(5):
+                await asyncio.sleep(1)  # The timer is set before the extension.
+            if extension:
+                await lease.extend(extension)
+            await fail_at_max_hold(lease)
+    assert await read_cooldown_s(locks) == approx_s(0.5)
+
+
+async def test_short_ttl_causes_no_request_long_before_max_hold(make_client, locks):
+    lease = await make_client().lock("n", ttl=0.5, max_hold=60).acquire()
+    with lease.cooldown_on_error(100):
+        await asyncio.sleep(50)
+        assert (await locks.lock("n").inspect()).ttl_left <= 0.5
+    await lease.release()
 
 
 async def test_short_outage_before_max_hold_does_not_cost_the_cooldown(make_client, proxy, locks):
@@ -270,7 +340,7 @@ async def test_block_is_not_a_decorator(locks):
 async def test_shared_locks_refuse_it(locks):
     for lock in (locks.read_lock("r"), locks.write_lock("w"), locks.semaphore("s", permits=2)):
         async with lock as lease:
-            with pytest.raises(RuntimeError, match=r"or a semaphore .* second lock"):
+            with pytest.raises(RuntimeError, match=r"or a semaphore .* wait inside this lock"):
                 lease.cooldown_on_error(5)
 
 
@@ -309,12 +379,21 @@ async def test_hand_over_is_refused_while_a_call_can_take_effect(locks):
         assert adopted.is_held
 
 
+async def test_election_has_no_leader_during_a_cooldown(locks):
+    election = locks.election("n")
+    with pytest.raises(TimeoutError):
+        async with election as lease:
+            fail_call(lease, 5)
+    assert await election.leader() is None
+
+
 async def test_waiter_learns_the_possible_cause(locks, caplog):
     await timed_out(locks, "n", 100)
+    caplog.clear()
     with pytest.raises(LockTimeoutError) as error:
         await locks.lock("n").acquire(wait_timeout=40)
     (warning,) = caplog.messages
     for message in (str(error.value), warning):
         assert "a call that failed in cooldown_on_error()" in message
-        assert "aiodlock break" not in message
+        assert "with `aiodlock break` only if you can rule that out" in message
         assert "deadlock" not in message

@@ -1,0 +1,63 @@
+"""Follow the advice for semaphores and read-write locks, with a vendor that answers too late."""
+
+import asyncio
+
+import httpx2
+import pytest
+
+from tests.support.processes.base import extract_code_blocks
+
+
+class SlowVendor:
+    """Works on each call for 4.9 s, even if the caller has left. Counts concurrent calls."""
+
+    def __init__(self):
+        self.calls = []
+        self.peak = 0
+
+    def start_call(self):
+        self.calls.append(asyncio.create_task(asyncio.sleep(4.9)))
+        self.peak = max(self.peak, self.count_running())
+
+    def count_running(self):
+        return sum(not call.done() for call in self.calls)
+
+    async def post(self, _path, *, json, timeout):
+        self.start_call()
+        await asyncio.sleep(timeout)
+        raise httpx2.ReadTimeout(str(json))
+
+
+def load_example(locks, vendor, lock='semaphore("vendor", permits=2)'):
+    (source,) = extract_code_blocks("how-to/outside-calls.md", "## Semaphores and read-write locks")
+    example = {"asyncio": asyncio, "httpx2": httpx2, "locks": locks, "vendor": vendor}
+    exec(source.replace('semaphore("vendor", permits=2)', lock), example)
+    return example["send_order"]
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_vendor_never_sees_more_calls_than_there_are_permits(locks, is_cancelled):
+    vendor = SlowVendor()
+    send_order = load_example(locks, vendor)
+    tasks = [asyncio.create_task(send_order({})) for _ in range(10)]
+    if is_cancelled:
+        await asyncio.sleep(1)
+        tasks[0].cancel()
+        tasks[1].cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+    assert len(vendor.calls) == 10
+    assert vendor.peak == 2
+    assert vendor.count_running() == 0
+
+
+@pytest.mark.parametrize(("first", "second"), [("read", "write"), ("write", "read")])
+async def test_late_call_ends_before_the_other_kind_of_holder_enters(locks, first, second):
+    vendor = SlowVendor()
+    send_order = load_example(locks, vendor, f'{first}_lock("vendor")')
+    task = asyncio.create_task(send_order({}))
+    await asyncio.sleep(1)
+    async with getattr(locks, f"{second}_lock")("vendor"):
+        assert len(vendor.calls) == 1
+        assert vendor.count_running() == 0
+    with pytest.raises(httpx2.ReadTimeout):
+        await task
