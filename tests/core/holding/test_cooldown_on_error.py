@@ -194,12 +194,12 @@ async def test_call_that_max_hold_cancels_is_covered(locks, max_hold, share_befo
 
 
 async def fail_at_max_hold(lease):
-    """Hang in a call until the block is cancelled, and then use nearly all of its duration."""
-    try:
-        with lease.cooldown_on_error(5):
-            await asyncio.Event().wait()
-    finally:
-        await asyncio.sleep(4.5)
+    """Fail in a call when the lease ends, and release it just before the duration is over."""
+    with contextlib.suppress(TimeoutError), lease.cooldown_on_error(60):
+        await lease.wait_lost()
+        raise TimeoutError
+    await asyncio.sleep(59.5)
+    await lease.release()
 
 
 @pytest.mark.parametrize("node_count", [1, 3])
@@ -209,10 +209,9 @@ async def test_call_is_covered_at_max_hold_with_any_ttl(node_count, ttl, ttls_un
     """The margin for clock drift is 1% of the TTL, so it can end the lease many seconds early."""
     async with memory_harness(node_count) as harness:
         locks = await harness.new_client()
-        with pytest.raises(LeaseLostError) as error:
-            async with locks.lock("n", ttl=ttl, max_hold=ttls_until_max_hold * ttl) as lease:
-                await fail_at_max_hold(lease)
-        assert error.value.reason is LostReason.MAX_HOLD
+        lease = await locks.lock("n", ttl=ttl, max_hold=ttls_until_max_hold * ttl).acquire()
+        await fail_at_max_hold(lease)
+        assert await lease.wait_lost() is LostReason.MAX_HOLD
         assert await read_cooldown_s(locks) == approx_s(0.5)
 
 
@@ -222,13 +221,12 @@ async def test_call_is_covered_at_max_hold_with_any_ttl(node_count, ttl, ttls_un
 async def test_call_is_covered_if_the_lease_gets_all_of_max_hold_at_once(
     locks, ttl, auto_extend, extension
 ):
-    with pytest.raises(LeaseLostError):
-        async with locks.lock("n", ttl=ttl, auto_extend=auto_extend, max_hold=600) as lease:
-            with lease.cooldown_on_error(5):
-                await asyncio.sleep(1)  # The timer is set before the extension.
-            if extension:
-                await lease.extend(extension)
-            await fail_at_max_hold(lease)
+    lease = await locks.lock("n", ttl=ttl, auto_extend=auto_extend, max_hold=600).acquire()
+    with lease.cooldown_on_error(5):
+        await asyncio.sleep(1)  # The timer is set before the extension.
+    if extension:
+        await lease.extend(extension)
+    await fail_at_max_hold(lease)
     assert await read_cooldown_s(locks) == approx_s(0.5)
 
 
