@@ -1,0 +1,71 @@
+"""Waits briefly for the thread of a cancelled `asyncio.to_thread()` call.
+
+asyncio has no API for such a call. But `to_thread()` runs its function in a new `Context`, which
+the traceback of the cancellation leads to, and a context cannot be entered while a thread is in it.
+If Python renames the module or the variable, no call is found, and nothing waits.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from contextvars import Context
+from typing import Final
+
+from ..base.tasks import wait_shielded
+from .controller import LeaseController
+from .thread_wait import ThreadWait, find_cancellation, iter_frames
+
+_MODULE: Final = "asyncio.threads"
+_CONTEXT_VARIABLE: Final = "ctx"
+# The wait makes a timeout late, and uses up the time for cleanup. It must fit between that time and
+# the limit of a closing client (5 s and 7 s), and between a job group's `shutdown_timeout` and
+# Docker's SIGKILL (5 s and 10 s). Otherwise, the lock would be left to expire.
+_WAIT_S: Final = 1.0
+_POLL_S: Final = 0.01
+_STILL_RUNNING: Final = (
+    "An asyncio.to_thread() call under lock %r is still running %.0f s after it was cancelled, "
+    "and may continue without the lock. Use run_in_thread(), which waits until the call ends."
+)
+
+
+async def wait_for_thread(
+    error: BaseException, controllers: Sequence[LeaseController]
+) -> asyncio.CancelledError | None:
+    """If `error` has left a thread running, wait briefly while a lease protects it.
+
+    Does not suspend otherwise. See `wait_shielded` for the result.
+    """
+    interruption = find_cancellation(error, _is_thread_running)
+    if interruption is None:
+        return None
+    # A block may release its lease early, so that a slow call runs without it.
+    unreleased = [controller for controller in controllers if controller.state != "released"]
+    wait = ThreadWait(interruption, unreleased, _WAIT_S)
+    if wait.is_over:
+        return None
+    return await wait.run(lambda: _is_thread_running(interruption), pause, _STILL_RUNNING)
+
+
+async def pause(max_s: float) -> asyncio.CancelledError | None:
+    """Give the thread some time. This starts no task, which a shutdown could cancel."""
+    never_done = asyncio.get_running_loop().create_future()
+    cancelled = await wait_shielded(never_done, timeout=min(_POLL_S, max_s))
+    if cancelled is None:
+        return None
+    # The traceback is in a reference cycle, which would keep the block's variables alive.
+    return cancelled.with_traceback(None)
+
+
+def _is_thread_running(interruption: asyncio.CancelledError) -> bool:
+    for frame in iter_frames(interruption, _MODULE):
+        context = frame.f_locals.get(_CONTEXT_VARIABLE)
+        if isinstance(context, Context) and _is_entered(context):
+            return True
+    return False
+
+
+def _is_entered(context: Context) -> bool:
+    try:
+        context.run(bool)  # A built-in, so that no other thread runs while the context is entered.
+    except RuntimeError:
+        return True
+    return False

@@ -1,0 +1,311 @@
+"""A block or a job waits up to 1 s for the thread of a cancelled `asyncio.to_thread()` call."""
+
+import asyncio
+import asyncio.threads
+import contextlib
+import gc
+import inspect
+import threading
+import time
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+from typing import Annotated
+
+import anyio
+import pytest
+
+from aiodlock import Lease, LeaseLostError
+from aiodlock.fastapi import Locked
+from aiodlock.testing import lose_lease
+from tests.fastapi.fastapi_apps import asgi_client, create_app
+from tests.support.polling import HANG_TIMEOUT_S
+from tests.support.threads import ThreadCall, unhurried_thread_wait
+from tests.support.timing import approx_s
+
+
+@pytest.fixture
+def call():
+    with ThreadCall() as created:
+        yield created
+
+
+async def in_lock(locks, work):
+    async with locks.lock("a"):
+        await work()
+
+
+async def in_multi_lock(locks, work):
+    async with locks.multi_lock("a", "b"):
+        await work()
+
+
+async def in_reentrant_lock(locks, work):
+    async with locks.lock("a", reentrant=True), locks.lock("a", reentrant=True):
+        await work()
+
+
+async def in_semaphore(locks, work):
+    async with locks.semaphore("a", permits=1):
+        await work()
+
+
+async def in_locked_function(locks, work):
+    @locks.locked("a")
+    async def function():
+        await work()
+
+    await function()
+
+
+async def in_once(locks, work):
+    @locks.once("a", result_ttl=60)
+    async def function():
+        await work()
+
+    await function()
+
+
+async def in_job(locks, work):
+    async def job():
+        await work()
+
+    await locks.run_job("a", job)
+
+
+HOLDERS = [
+    in_lock,
+    in_multi_lock,
+    in_reentrant_lock,
+    in_semaphore,
+    in_locked_function,
+    in_once,
+    in_job,
+]
+
+
+async def measure_entry(hold, locks):
+    """Return after how many seconds another holder enters."""
+    started_at = time.monotonic()
+    waits = []
+
+    async def enter():
+        waits.append(time.monotonic() - started_at)
+
+    await hold(locks, enter)
+    return waits[0]
+
+
+@pytest.mark.parametrize("hold", HOLDERS)
+@pytest.mark.parametrize("interruption", ["timeout", "cancellations", "anyio"])
+async def test_next_holder_enters_when_a_short_call_has_ended(
+    make_client, call, caplog, hold, interruption
+):
+    locks = make_client()
+
+    async def run():
+        if interruption == "anyio":
+            with anyio.fail_after(1):
+                await hold(locks, call.run)
+        async with asyncio.timeout(1 if interruption == "timeout" else None):
+            await hold(locks, call.run)
+
+    task = asyncio.create_task(run())
+    await asyncio.sleep(0.5)
+    call.end_after(1.3)
+    if interruption == "cancellations":
+        for delay_s in (0.5, 0.6, 0.7):
+            asyncio.get_running_loop().call_later(delay_s, task.cancel)
+    assert await measure_entry(hold, make_client()) == pytest.approx(1.3, abs=0.02)
+    with pytest.raises(asyncio.CancelledError if interruption == "cancellations" else TimeoutError):
+        await task
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize("middleware", ["asyncio", "anyio"])
+async def test_locked_handler_under_a_timeout_middleware_keeps_its_lock(
+    make_client, call, middleware
+):
+    app = create_app(make_client())
+
+    @app.post("/")
+    async def write(_: Annotated[Lease, Locked("a")]):
+        await call.run()
+
+    async def app_with_timeout(*request):
+        if middleware == "anyio":
+            with anyio.fail_after(1):
+                await app(*request)
+        else:
+            await asyncio.wait_for(app(*request), 1)
+
+    async with asgi_client(app_with_timeout) as client:
+        request = asyncio.create_task(client.post("/"))
+        await asyncio.sleep(0.5)
+        call.end_after(1.3)
+        assert await measure_entry(in_lock, make_client()) == pytest.approx(1.3, abs=0.02)
+        with pytest.raises(TimeoutError):
+            await request
+
+
+@pytest.mark.parametrize("hold", [in_lock, in_job])
+async def test_nested_holders_share_one_second_and_warn_once(locks, call, caplog, hold):
+    async def work():
+        async with locks.lock("b"), locks.lock("c"):
+            await call.run()
+
+    started_at = time.monotonic()
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(hold(locks, work), 3)
+    assert time.monotonic() - started_at == approx_s(4)
+    (warning,) = caplog.messages
+    assert warning.startswith("An asyncio.to_thread() call under lock 'c' is still running 1 s")
+    assert "run_in_thread()" in warning
+    assert (await locks.list_locks()).locks == {}
+
+
+async def test_error_that_replaces_the_timeout_is_not_masked(locks, call):
+    started_at = time.monotonic()
+    with pytest.raises(KeyError):
+        async with locks.lock("a"):
+            try:
+                await asyncio.wait_for(call.run(), 1)
+            except TimeoutError as error:
+                raise KeyError from error
+    assert time.monotonic() - started_at == approx_s(2)
+
+
+async def test_lost_lease_is_reported_without_waiting(locks, call):
+    task = asyncio.create_task(in_lock(locks, call.run))
+    await asyncio.sleep(1)
+    started_at = time.monotonic()
+    await lose_lease(locks, "a")
+    with pytest.raises(LeaseLostError):
+        await task
+    assert time.monotonic() - started_at == approx_s(0)
+
+
+@pytest.mark.parametrize("on_lost", ["cancel", "raise"])
+async def test_wait_ends_with_the_lease(locks, call, on_lost):
+    async def run():
+        with pytest.raises(TimeoutError):
+            async with locks.lock("a", on_lost=on_lost), asyncio.timeout(1):
+                await call.run()
+        await asyncio.sleep(0.1)  # The loss must not cancel the code after the block.
+
+    started_at = time.monotonic()
+    task = asyncio.create_task(run())
+    await asyncio.sleep(1.3)
+    await lose_lease(locks, "a")
+    await task
+    assert time.monotonic() - started_at == pytest.approx(1.4, abs=0.02)
+
+
+@pytest.mark.parametrize("timeout", ["inner", "outer", "outer anyio"])
+async def test_cancellation_during_the_wait_is_delivered_afterward(locks, call, timeout):
+    async def run():
+        with contextlib.suppress(TimeoutError):
+            if timeout == "inner":
+                await in_lock(locks, lambda: asyncio.wait_for(call.run(), 1))
+            elif timeout == "outer":
+                await asyncio.wait_for(in_lock(locks, call.run), 1)
+            else:
+                with anyio.fail_after(1):
+                    await in_lock(locks, call.run)
+        await asyncio.sleep(10)
+
+    task = asyncio.create_task(run())
+    await asyncio.sleep(1.3)
+    task.cancel()
+    await asyncio.sleep(0.5)
+    assert (await locks.lock("a").inspect()).held
+    await asyncio.wait([task])
+    assert task.cancelled()
+    assert not (await locks.lock("a").inspect()).held
+
+
+async def test_block_that_has_released_its_lease_does_not_wait(locks, call, caplog):
+    started_at = time.monotonic()
+    with pytest.raises(TimeoutError):
+        async with locks.lock("a") as lease, asyncio.timeout(1):
+            await lease.release()
+            await call.run()
+    assert time.monotonic() - started_at == approx_s(1)
+    assert caplog.messages == []
+
+
+async def test_block_that_is_cancelled_elsewhere_does_not_wait(locks, call):
+    with contextlib.suppress(TimeoutError):
+        await asyncio.wait_for(call.run(), 1)  # This thread is not the block's.
+    started_at = time.monotonic()
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(in_lock(locks, asyncio.Event().wait), 1)
+    assert time.monotonic() - started_at == approx_s(1)
+
+
+@pytest.mark.parametrize(
+    ("module", "old", "new", "expected_s"),
+    [
+        pytest.param("asyncio.threads", "ctx", "ctx", 2, id="unchanged"),
+        pytest.param("asyncio._threads", "ctx", "ctx", 1, id="module"),
+        pytest.param("asyncio.threads", "ctx", "context", 1, id="variable"),
+        pytest.param("asyncio.threads", "return await", "ctx = 0; return await", 1, id="type"),
+    ],
+)
+async def test_lock_is_released_at_once_if_python_changes_to_thread(
+    locks, call, module, old, new, expected_s
+):
+    """If the case "unchanged" fails, adapt `to_thread_calls.py` to this version of Python."""
+    namespace = {**vars(asyncio.threads), "__name__": module}
+    exec(inspect.getsource(asyncio.to_thread).replace(old, new), namespace)
+    started_at = time.monotonic()
+    with pytest.raises(TimeoutError):
+        async with locks.lock("a"), asyncio.timeout(1):
+            await call.run(namespace["to_thread"])
+    assert time.monotonic() - started_at == approx_s(expected_s)
+    assert not (await locks.lock("a").inspect()).held
+
+
+@pytest.mark.realtime
+async def test_call_that_never_started_delays_nobody(locks, call, caplog):
+    loop = asyncio.get_running_loop()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+    await locks.lock("a").inspect()  # Connecting may need the executor.
+    other = asyncio.create_task(call.run())
+    await call.wait_until_started()
+    with pytest.raises(TimeoutError):
+        async with locks.lock("a"), asyncio.timeout(0):
+            await asyncio.to_thread(pytest.fail, "The queued call ran")
+    assert caplog.messages == []
+    call.end()
+    await other
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("hold", [in_lock, in_job])
+async def test_wait_keeps_no_variables_alive(locks, call, hold):
+    variables = weakref.WeakSet()
+
+    async def work():
+        variable = threading.Event()
+        variables.add(variable)
+        await call.run()
+
+    async def run():
+        with contextlib.suppress(asyncio.CancelledError):
+            await hold(locks, work)
+
+    gc.disable()
+    try:
+        with unhurried_thread_wait():
+            task = asyncio.create_task(run())
+            await call.wait_until_started()
+            for _ in range(2):
+                task.cancel()
+                await asyncio.sleep(0.05)
+                assert (await locks.lock("a").inspect()).held
+            call.end()
+            await asyncio.wait_for(task, HANG_TIMEOUT_S)
+        assert not (await locks.lock("a").inspect()).held
+        assert not variables
+    finally:
+        gc.enable()
