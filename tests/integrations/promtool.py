@@ -4,8 +4,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
-GUIDE = (Path(__file__).parents[2] / "docs/operations/observability.md").read_text("utf-8")
-RULES = GUIDE.partition("```yaml\n")[2].partition("```")[0]
+RULES_FILE = Path(__file__).parents[2] / "docs/operations/alerts.yml"
+GUIDE = RULES_FILE.with_name("observability.md").read_text("utf-8")
 
 
 def run_promtool(*arguments: str | Path) -> None:

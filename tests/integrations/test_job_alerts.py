@@ -23,7 +23,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from aiodlock import Backoff
 from aiodlock._core.interface.backend import SupportsQueue
 from aiodlock.otel import OtelObserver
-from tests.integrations.promtool import RULES, run_promtool
+from tests.integrations.promtool import RULES_FILE, run_promtool
 
 pytestmark = [pytest.mark.deep, pytest.mark.virtual]
 
@@ -111,10 +111,8 @@ class Fleet:
             if minute not in unchecked
         ]
         case = {"interval": "1m", "input_series": self._list_series(), "alert_rule_test": checks}
-        rules = self._folder / "rules.yml"
-        rules.write_text(RULES)
         tests = self._folder / "tests.json"
-        tests.write_text(json.dumps({"rule_files": [str(rules)], "tests": [case]}))
+        tests.write_text(json.dumps({"rule_files": [str(RULES_FILE)], "tests": [case]}))
         run_promtool("test", "rules", tests)
 
     @property
@@ -200,6 +198,24 @@ async def test_alert_ends_at_the_next_success(fleet):
     await fleet.run_until(14.5)
     await fleet.deploy(succeeds, every=300)
     await fleet.check(18, overdue=range(11, 15))
+
+
+async def test_longer_misfire_grace_runs_a_skipped_tick_and_ends_the_alert(fleet):
+    ticks = []
+
+    async def record(lease):
+        ticks.append(lease.scheduled_at.isoformat())
+
+    await fleet.deploy(raises, **DAILY)
+    await fleet.run_until(22.5)
+    await fleet.deploy(record, **DAILY)
+    await fleet.run_until(25.5)
+    assert ticks == []
+    await fleet.start(record, **DAILY, misfire_grace=4 * 3600)
+    await fleet.run_until(28.5)
+    await fleet.deploy(record, **DAILY)
+    await fleet.check(45, overdue=range(20, 26))
+    assert ticks == ["2030-03-01T03:00:00+00:00"]
 
 
 async def test_slow_retries_do_not_hide_a_failure(fleet):

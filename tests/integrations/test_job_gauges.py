@@ -9,15 +9,19 @@ from unittest import mock
 import pytest
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
+from opentelemetry.sdk.metrics.view import View
 
 from aiodlock import Observer, WrongLockTypeError
+from aiodlock._core.events import EventDispatcher
+from aiodlock._recipes.jobs.health import JobHealth
 from aiodlock.otel import OtelObserver
+from tests.support.processes.base import extract_code_blocks
 
 
 class Gauges:
-    def __init__(self):
+    def __init__(self, views=()):
         self._reader = InMemoryMetricReader()
-        self.observer = OtelObserver(meter_provider=MeterProvider([self._reader]))
+        self.observer = OtelObserver(meter_provider=MeterProvider([self._reader], views=views))
 
     def read_due_in(self):
         """Map each job's name and `has_succeeded` to the whole seconds until it is due."""
@@ -181,3 +185,19 @@ async def test_error_in_the_observer_is_logged_once_and_does_not_stop_the_job(
     (record,) = caplog.records
     assert record.exc_info[0] is KeyError
     assert record.lock_name == "n"
+
+
+@pytest.mark.parametrize(("block", "expected_count"), [(0, 2100), (1, 0)], ids=["raise", "drop"])
+async def test_documented_views_serve_thousands_of_jobs(block, expected_count, caplog):
+    source = extract_code_blocks("operations/observability.md", "### More than 1,000 jobs")[block]
+    example = {"View": View}
+    exec(source.partition("meter_provider =")[0], example)
+    gauges = Gauges(example["views"])
+    dispatcher = EventDispatcher([gauges.observer])
+    jobs = [JobHealth(f"job{number}", dispatcher) for number in range(2100)]
+    for job in jobs:
+        job.on_started("every 60 s", time.time())
+    assert len(gauges.read_due_in()) == expected_count
+    assert caplog.messages == []
+    for job in jobs:
+        job.on_stopped()
