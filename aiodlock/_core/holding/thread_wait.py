@@ -23,12 +23,17 @@ _start_times: weakref.WeakKeyDictionary[asyncio.CancelledError, float] = weakref
 
 
 def find_cancellation(
-    error: BaseException | None, matches: Callable[[asyncio.CancelledError], bool]
+    error: BaseException | None,
+    matches: Callable[[asyncio.CancelledError], bool],
+    outer_error_id: int | None = None,
 ) -> asyncio.CancelledError | None:
-    """Return the first cancellation that `matches`, among `error` and the errors behind it."""
+    """Return the first cancellation that `matches`, among `error` and the errors behind it.
+
+    The search ends at the error with `outer_error_id`, which was raised before the block began.
+    """
     # A timeout replaces the cancellation, and the application may replace the timeout.
     for _ in range(_MAX_CHAINED_ERRORS):
-        if error is None:
+        if error is None or id(error) == outer_error_id:
             break
         if isinstance(error, asyncio.CancelledError) and matches(error):
             return error

@@ -28,13 +28,14 @@ _STILL_RUNNING: Final = (
 
 
 async def wait_for_thread(
-    error: BaseException, controllers: Sequence[LeaseController]
+    error: BaseException, controllers: Sequence[LeaseController], outer_error_id: int | None = None
 ) -> asyncio.CancelledError | None:
     """If `error` has left a thread running, wait briefly while a lease protects it.
 
-    Does not suspend otherwise. See `wait_shielded` for the result.
+    Does not suspend otherwise. See `find_cancellation` for `outer_error_id`, and `wait_shielded`
+    for the result.
     """
-    interruption = find_cancellation(error, _is_thread_running)
+    interruption = find_cancellation(error, _is_thread_running, outer_error_id)
     if interruption is None:
         return None
     # A block may release its lease early, so that a slow call runs without it.

@@ -5,6 +5,7 @@ import asyncio.threads
 import contextlib
 import gc
 import inspect
+import logging
 import threading
 import time
 import weakref
@@ -223,6 +224,70 @@ async def test_cancellation_during_the_wait_is_delivered_afterward(locks, call, 
     assert not (await locks.lock("a").inspect()).held
 
 
+@pytest.mark.parametrize("hold", [hold for hold in HOLDERS if hold is not in_job])
+@pytest.mark.parametrize("stop", ["cancel", "timeout", "outer loss"])
+async def test_cancellation_during_the_wait_reaches_the_parent_task(
+    locks, call, caplog, hold, stop
+):
+    """The child task ends with its block, so it has no later `await` to receive a cancellation."""
+
+    async def run():
+        async with locks.lock("outer"), asyncio.timeout(1.3 if stop == "timeout" else None):
+            with contextlib.suppress(TimeoutError):
+                await asyncio.gather(hold(locks, lambda: asyncio.wait_for(call.run(), 1)))
+            pytest.fail("The parent task has carried on")
+
+    started_at = time.monotonic()
+    task = asyncio.create_task(run())
+    await asyncio.sleep(1.3)
+    if stop == "cancel":
+        task.cancel()
+    elif stop == "outer loss":
+        await lose_lease(locks, "outer")
+    expected = {"cancel": asyncio.CancelledError, "timeout": TimeoutError}.get(stop, LeaseLostError)
+    with pytest.raises(expected):
+        await task
+    assert time.monotonic() - started_at == approx_s(2)
+    assert (await locks.list_locks()).locks == {}
+    assert "in place of" not in caplog.text
+
+
+async def test_error_that_a_cancellation_replaces_is_logged_and_linked(locks, call, caplog):
+    async def work():
+        try:
+            await asyncio.wait_for(call.run(), 1)
+        except TimeoutError as error:
+            raise KeyError from error
+
+    async def run():
+        with pytest.raises(asyncio.CancelledError) as raised:
+            await in_lock(locks, work)
+        return raised.value.__context__
+
+    task = asyncio.create_task(run())
+    await asyncio.sleep(1.3)
+    task.cancel()
+    call.end_after(0.1)
+    assert isinstance(await task, KeyError)
+    (record,) = caplog.records
+    assert record.exc_info[0] is KeyError
+
+
+@pytest.mark.parametrize("ending", ["raised again", "timeout"])
+async def test_block_in_an_error_handler_ignores_the_earlier_call(locks, call, caplog, ending):
+    with pytest.raises(TimeoutError):
+        try:
+            await asyncio.wait_for(call.run(), 1)
+        except TimeoutError:
+            started_at = time.monotonic()
+            async with locks.lock("a"), asyncio.timeout(0.1):
+                if ending == "timeout":
+                    await asyncio.Event().wait()
+                raise
+    assert time.monotonic() - started_at == approx_s(0.1 if ending == "timeout" else 0)
+    assert caplog.messages == []
+
+
 async def test_block_that_has_released_its_lease_does_not_wait(locks, call, caplog):
     started_at = time.monotonic()
     with pytest.raises(TimeoutError):
@@ -281,14 +346,21 @@ async def test_call_that_never_started_delays_nobody(locks, call, caplog):
 
 
 @pytest.mark.realtime
+@pytest.mark.parametrize("has_timed_out", [False, True])
 @pytest.mark.parametrize("hold", [in_lock, in_job])
-async def test_wait_keeps_no_variables_alive(locks, call, hold):
+async def test_wait_keeps_no_variables_alive(locks, call, hold, has_timed_out, monkeypatch):
+    monkeypatch.setattr(logging.getLogger("aiodlock"), "disabled", True)  # Records keep errors.
     variables = weakref.WeakSet()
 
     async def work():
         variable = threading.Event()
         variables.add(variable)
-        await call.run()
+        try:
+            await call.run()
+        except asyncio.CancelledError:
+            if has_timed_out:
+                raise TimeoutError from None
+            raise
 
     async def run():
         with contextlib.suppress(asyncio.CancelledError):
