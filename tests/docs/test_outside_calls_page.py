@@ -1,6 +1,7 @@
 """Follow the advice for semaphores and read-write locks, with a vendor that answers too late."""
 
 import asyncio
+from unittest import mock
 
 import httpx2
 import pytest
@@ -11,7 +12,8 @@ from tests.support.processes.base import extract_code_blocks
 class SlowVendor:
     """Works on each call for 4.9 s, even if the caller has left. Counts concurrent calls."""
 
-    def __init__(self):
+    def __init__(self, has_gateway=False):
+        self._has_gateway = has_gateway
         self.calls = []
         self.peak = 0
 
@@ -25,26 +27,30 @@ class SlowVendor:
     async def post(self, _path, *, json, timeout):
         self.start_call()
         await asyncio.sleep(timeout)
+        if self._has_gateway:
+            return httpx2.Response(504, request=httpx2.Request("POST", "http://vendor"))
         raise httpx2.ReadTimeout(str(json))
 
 
-def load_example(locks, vendor, lock='semaphore("vendor", permits=2)'):
+def load_example(locks, vendor, lock='semaphore("vendor", permits=2'):
     (source,) = extract_code_blocks("how-to/outside-calls.md", "## Semaphores and read-write locks")
     example = {"asyncio": asyncio, "httpx2": httpx2, "locks": locks, "vendor": vendor}
-    exec(source.replace('semaphore("vendor", permits=2)', lock), example)
-    return example["send_order"]
+    exec(source.replace('semaphore("vendor", permits=2', lock), example)
+    return example["send_order"], example["sending"]
 
 
-@pytest.mark.parametrize("is_cancelled", [False, True])
-async def test_vendor_never_sees_more_calls_than_there_are_permits(locks, is_cancelled):
-    vendor = SlowVendor()
-    send_order = load_example(locks, vendor)
-    tasks = [asyncio.create_task(send_order({})) for _ in range(10)]
-    if is_cancelled:
-        await asyncio.sleep(1)
-        tasks[0].cancel()
-        tasks[1].cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
+@pytest.mark.parametrize("has_gateway", [False, True])
+@pytest.mark.parametrize("cancel_after_s", [None, 1, 3], ids=["never", "in a call", "in the wait"])
+async def test_vendor_never_sees_more_calls_than_there_are_permits(
+    locks, has_gateway, cancel_after_s
+):
+    vendor = SlowVendor(has_gateway)
+    send_order, sending = load_example(locks, vendor)
+    orders = [asyncio.wait_for(send_order({}), cancel_after_s) for _ in range(10)]
+    with mock.patch.object(asyncio.get_running_loop(), "call_exception_handler"):
+        # asyncio reports the error of a shielded task whose caller has left.
+        await asyncio.gather(*orders, return_exceptions=True)
+        await asyncio.gather(*sending, return_exceptions=True)
     assert len(vendor.calls) == 10
     assert vendor.peak == 2
     assert vendor.count_running() == 0
@@ -53,7 +59,7 @@ async def test_vendor_never_sees_more_calls_than_there_are_permits(locks, is_can
 @pytest.mark.parametrize(("first", "second"), [("read", "write"), ("write", "read")])
 async def test_late_call_ends_before_the_other_kind_of_holder_enters(locks, first, second):
     vendor = SlowVendor()
-    send_order = load_example(locks, vendor, f'{first}_lock("vendor")')
+    send_order, _ = load_example(locks, vendor, f'{first}_lock("vendor"')
     task = asyncio.create_task(send_order({}))
     await asyncio.sleep(1)
     async with getattr(locks, f"{second}_lock")("vendor"):

@@ -87,7 +87,8 @@ def _check_supported(controller: LeaseController) -> None:
         # A second lock would neither count as a permit, nor keep readers and writers apart.
         advice = (
             "After a timeout, wait inside this lock's block until the call can no longer take "
-            "effect."
+            'effect, and shield the block from cancellation. See "Outside calls" in the '
+            "documentation."
         )
     elif controller.options.is_supervised:
         # A job's cooldown is its schedule, which other instances may shorten.
