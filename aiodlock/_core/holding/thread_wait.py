@@ -10,35 +10,13 @@ import traceback
 import types
 import weakref
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import Final
 
 from ..base import clock
 from ..base.logs import logger
 from .controller import LeaseController
 
-_MAX_CHAINED_ERRORS: Final = 10
-
 # When the wait for each cancelled call began. Nested blocks share that wait.
 _start_times: weakref.WeakKeyDictionary[asyncio.CancelledError, float] = weakref.WeakKeyDictionary()
-
-
-def find_cancellation(
-    error: BaseException | None,
-    matches: Callable[[asyncio.CancelledError], bool],
-    outer_error_id: int | None = None,
-) -> asyncio.CancelledError | None:
-    """Return the first cancellation that `matches`, among `error` and the errors behind it.
-
-    The search ends at the error with `outer_error_id`, which was raised before the block began.
-    """
-    # A timeout replaces the cancellation, and the application may replace the timeout.
-    for _ in range(_MAX_CHAINED_ERRORS):
-        if error is None or id(error) == outer_error_id:
-            break
-        if isinstance(error, asyncio.CancelledError) and matches(error):
-            return error
-        error = error.__cause__ or error.__context__
-    return None
 
 
 def iter_frames(error: BaseException, module: str) -> Iterator[types.FrameType]:

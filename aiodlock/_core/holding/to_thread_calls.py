@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from contextvars import Context
 from typing import Final
 
-from ..base.tasks import wait_shielded
+from ..base.tasks import iter_cancellations, wait_shielded
 from .controller import LeaseController
-from .thread_wait import ThreadWait, find_cancellation, iter_frames
+from .thread_wait import ThreadWait, iter_frames
 
 _MODULE: Final = "asyncio.threads"
 _CONTEXT_VARIABLE: Final = "ctx"
@@ -28,14 +28,16 @@ _STILL_RUNNING: Final = (
 
 
 async def wait_for_thread(
-    error: BaseException, controllers: Sequence[LeaseController], outer_error_id: int | None = None
+    error: BaseException,
+    controllers: Sequence[LeaseController],
+    earlier_cancellation: asyncio.CancelledError | None = None,
 ) -> asyncio.CancelledError | None:
     """If `error` has left a thread running, wait briefly while a lease protects it.
 
-    Does not suspend otherwise. See `find_cancellation` for `outer_error_id`, and `wait_shielded`
-    for the result.
+    Does not suspend otherwise. A call that `earlier_cancellation` has ended is ignored, and so is
+    any before it. See `wait_shielded` for the result.
     """
-    interruption = find_cancellation(error, _is_thread_running, outer_error_id)
+    interruption = _find_interruption(error, earlier_cancellation)
     if interruption is None:
         return None
     # A block may release its lease early, so that a slow call runs without it.
@@ -54,6 +56,17 @@ async def pause(max_s: float) -> asyncio.CancelledError | None:
         return None
     # The traceback is in a reference cycle, which would keep the block's variables alive.
     return cancelled.with_traceback(None)
+
+
+def _find_interruption(
+    error: BaseException, earlier_cancellation: asyncio.CancelledError | None
+) -> asyncio.CancelledError | None:
+    for cancellation in iter_cancellations(error):
+        if cancellation is earlier_cancellation:
+            break
+        if _is_thread_running(cancellation):
+            return cancellation
+    return None
 
 
 def _is_thread_running(interruption: asyncio.CancelledError) -> bool:

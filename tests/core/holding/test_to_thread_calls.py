@@ -288,6 +288,18 @@ async def test_block_in_an_error_handler_ignores_the_earlier_call(locks, call, c
     assert caplog.messages == []
 
 
+async def test_block_that_outlives_an_error_handler_waits_for_its_own_call(locks, call):
+    with pytest.raises(TimeoutError):
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                await asyncio.wait_for(asyncio.Event().wait(), 1)
+            except TimeoutError:
+                await stack.enter_async_context(locks.lock("spare"))
+            started_at = time.monotonic()
+            await asyncio.wait_for(call.run(), 1)
+    assert time.monotonic() - started_at == approx_s(2)
+
+
 async def test_block_that_has_released_its_lease_does_not_wait(locks, call, caplog):
     started_at = time.monotonic()
     with pytest.raises(TimeoutError):
