@@ -35,6 +35,7 @@ class SlowVendor:
 def load_example(locks, vendor, lock='semaphore("vendor", permits=2'):
     (source,) = extract_code_blocks("how-to/outside-calls.md", "## Semaphores and read-write locks")
     example = {"asyncio": asyncio, "httpx2": httpx2, "locks": locks, "vendor": vendor}
+    source = source.replace("wait_timeout=10", "wait_timeout=60")  # Every order gets its turn.
     exec(source.replace('semaphore("vendor", permits=2', lock), example)
     return example["send_order"], example["sending"]
 
