@@ -1,6 +1,7 @@
 """The gauges of scheduled jobs: their values, and when their series begin and end."""
 
 import asyncio
+import inspect
 import logging
 import time
 from datetime import timedelta, tzinfo
@@ -187,6 +188,10 @@ async def test_error_in_the_observer_is_logged_once_and_does_not_stop_the_job(
     assert record.lock_name == "n"
 
 
+@pytest.mark.skipif(
+    "aggregation_cardinality_limit" not in inspect.signature(View).parameters,
+    reason="this version of the SDK does not limit the number of series",
+)
 @pytest.mark.parametrize(("block", "expected_count"), [(0, 2100), (1, 0)], ids=["raise", "drop"])
 async def test_documented_views_serve_thousands_of_jobs(block, expected_count, caplog):
     source = extract_code_blocks("operations/observability.md", "### More than 1,000 jobs")[block]
