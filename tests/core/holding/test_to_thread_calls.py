@@ -249,15 +249,18 @@ async def test_cancellation_during_the_wait_reaches_the_parent_task(
         await task
     assert time.monotonic() - started_at == approx_s(2)
     assert (await locks.list_locks()).locks == {}
-    assert "in place of" not in caplog.text
+    assert caplog.text.count("in place of this error: TimeoutError") == 1
 
 
-async def test_error_that_a_cancellation_replaces_is_logged_and_linked(locks, call, caplog):
+@pytest.mark.parametrize("error_type", [KeyError, TimeoutError])
+async def test_error_that_a_cancellation_replaces_is_logged_and_linked(
+    locks, call, caplog, error_type
+):
     async def work():
         try:
             await asyncio.wait_for(call.run(), 1)
-        except TimeoutError as error:
-            raise KeyError from error
+        finally:
+            raise error_type("The rollback failed")
 
     async def run():
         with pytest.raises(asyncio.CancelledError) as raised:
@@ -268,9 +271,27 @@ async def test_error_that_a_cancellation_replaces_is_logged_and_linked(locks, ca
     await asyncio.sleep(1.3)
     task.cancel()
     call.end_after(0.1)
-    assert isinstance(await task, KeyError)
+    replaced = await task
+    assert replaced.args == ("The rollback failed",)
     (record,) = caplog.records
-    assert record.exc_info[0] is KeyError
+    assert record.exc_info[1] is replaced
+    assert 'raise error_type("The rollback failed")' in caplog.text
+
+
+async def test_outer_block_takes_over_the_wait_from_a_lost_and_cancelled_block(locks, call):
+    async def run():
+        async with locks.lock("outer"), locks.lock("inner"), asyncio.timeout(1):
+            await call.run()
+
+    started_at = time.monotonic()
+    task = asyncio.create_task(run())
+    await asyncio.sleep(1.3)
+    task.cancel()
+    await lose_lease(locks, "inner")
+    call.end_after(0.4)
+    await asyncio.wait([task])
+    assert task.cancelled()
+    assert time.monotonic() - started_at == pytest.approx(1.7, abs=0.02)
 
 
 @pytest.mark.parametrize("ending", ["raised again", "timeout"])
@@ -390,6 +411,43 @@ async def test_wait_keeps_no_variables_alive(locks, call, hold, has_timed_out, m
             call.end()
             await asyncio.wait_for(task, HANG_TIMEOUT_S)
         assert not (await locks.lock("a").inspect()).held
+        assert not variables
+    finally:
+        gc.enable()
+
+
+@pytest.mark.parametrize("hold", [hold for hold in HOLDERS if hold is not in_job])
+@pytest.mark.parametrize("timeout", ["inner", "replaced", "outer anyio"])
+async def test_task_that_ends_as_cancelled_keeps_no_variables_alive(
+    locks, call, hold, timeout, monkeypatch
+):
+    """A task stores its cancellation until it is awaited, which a task group never does."""
+    monkeypatch.setattr(logging.getLogger("aiodlock"), "disabled", True)  # Records keep errors.
+    variables = weakref.WeakSet()
+
+    async def work():
+        variable = threading.Event()
+        variables.add(variable)
+        try:
+            await asyncio.wait_for(call.run(), None if timeout == "outer anyio" else 1)
+        except TimeoutError as error:
+            if timeout == "replaced":
+                raise KeyError from error
+            raise
+
+    async def run():
+        with anyio.fail_after(1 if timeout == "outer anyio" else None):
+            await hold(locks, work)
+
+    gc.disable()
+    try:
+        task = asyncio.create_task(run())
+        await asyncio.sleep(1.3)
+        task.cancel()
+        call.end_after(0.1)
+        await asyncio.sleep(1)
+        assert task.cancelled()
+        del task
         assert not variables
     finally:
         gc.enable()
