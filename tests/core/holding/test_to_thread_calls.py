@@ -436,6 +436,8 @@ async def test_task_that_ends_as_cancelled_keeps_no_variables_alive(
             raise
 
     async def run():
+        variable = threading.Event()
+        variables.add(variable)
         with anyio.fail_after(1 if timeout == "outer anyio" else None):
             await hold(locks, work)
 
