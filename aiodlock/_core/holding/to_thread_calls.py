@@ -6,11 +6,12 @@ If Python renames the module or the variable, no call is found, and nothing wait
 """
 
 import asyncio
+import traceback
 from collections.abc import Sequence
 from contextvars import Context
 from typing import Final
 
-from ..base.tasks import iter_cancellations, wait_shielded
+from ..base.tasks import iter_cancellations, iter_error_chain, wait_shielded
 from .controller import LeaseController
 from .thread_wait import ThreadWait, iter_frames
 
@@ -56,6 +57,14 @@ async def pause(max_s: float) -> asyncio.CancelledError | None:
         return None
     # The traceback is in a reference cycle, which would keep the block's variables alive.
     return cancelled.with_traceback(None)
+
+
+def clear_later_frames(error: BaseException) -> None:
+    """Drop the variables in the tracebacks of `error` and its chain, back to the cancelled call."""
+    for chained in iter_error_chain(error):
+        if any(iter_frames(chained, _MODULE)):
+            break  # An outer block needs these frames, and earlier errors may not be the block's.
+        traceback.clear_frames(chained.__traceback__)
 
 
 def _find_interruption(

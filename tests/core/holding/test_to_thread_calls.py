@@ -6,6 +6,7 @@ import contextlib
 import gc
 import inspect
 import logging
+import sys
 import threading
 import time
 import weakref
@@ -276,6 +277,47 @@ async def test_error_that_a_cancellation_replaces_is_logged_and_linked(
     (record,) = caplog.records
     assert record.exc_info[1] is replaced
     assert 'raise error_type("The rollback failed")' in caplog.text
+
+
+async def test_replaced_error_leaves_the_variables_of_an_earlier_one(locks, call):
+    def fail(detail):
+        raise OSError(detail)
+
+    async def run():
+        try:
+            fail("for the error tracker")
+        except OSError as earlier:
+            with pytest.raises(asyncio.CancelledError):
+                async with locks.lock("a"), asyncio.timeout(1):
+                    await call.run()
+            return earlier.__traceback__.tb_next.tb_frame.f_locals
+
+    task = asyncio.create_task(run())
+    await asyncio.sleep(1.3)
+    task.cancel()
+    assert await task == {"detail": "for the error tracker"}
+
+
+async def test_cancellation_during_the_wait_follows_a_system_exit(locks, call):
+    async def work():
+        try:
+            await asyncio.wait_for(call.run(), 1)
+        except TimeoutError:
+            sys.exit(1)
+
+    async def run():
+        with pytest.raises(SystemExit):
+            await in_lock(locks, work)
+        with pytest.raises(asyncio.CancelledError):
+            await asyncio.sleep(10)
+
+    task = asyncio.create_task(run())
+    await asyncio.sleep(1.3)
+    task.cancel()
+    await asyncio.wait([task])
+    assert not task.cancelled()
+    task.result()
+    assert not (await locks.lock("a").inspect()).held
 
 
 async def test_outer_block_takes_over_the_wait_from_a_lost_and_cancelled_block(locks, call):
