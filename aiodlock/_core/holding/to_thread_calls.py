@@ -70,6 +70,8 @@ def clear_later_frames(error: BaseException) -> None:
 def _find_interruption(
     error: BaseException, earlier_cancellation: asyncio.CancelledError | None
 ) -> asyncio.CancelledError | None:
+    if isinstance(error, GeneratorExit):
+        return None  # The generator has caught any cancellation, and carried on until a `yield`.
     for cancellation in iter_cancellations(error):
         if cancellation is earlier_cancellation:
             break

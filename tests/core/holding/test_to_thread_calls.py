@@ -6,7 +6,6 @@ import contextlib
 import gc
 import inspect
 import logging
-import sys
 import threading
 import time
 import weakref
@@ -298,25 +297,53 @@ async def test_replaced_error_leaves_the_variables_of_an_earlier_one(locks, call
     assert await task == {"detail": "for the error tracker"}
 
 
-async def test_cancellation_during_the_wait_follows_a_system_exit(locks, call):
+class Stop(BaseException):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("error_type", "expected"),
+    [
+        (SystemExit, SystemExit),
+        (KeyboardInterrupt, KeyboardInterrupt),
+        (Stop, asyncio.CancelledError),
+    ],
+)
+async def test_cancellation_during_the_wait_replaces_no_exit(locks, call, error_type, expected):
     async def work():
         try:
             await asyncio.wait_for(call.run(), 1)
-        except TimeoutError:
-            sys.exit(1)
+        except TimeoutError as error:
+            raise error_type from error
 
     async def run():
-        with pytest.raises(SystemExit):
+        try:
             await in_lock(locks, work)
-        with pytest.raises(asyncio.CancelledError):
-            await asyncio.sleep(10)
+        except BaseException as error:
+            await asyncio.sleep(1)  # A later cancellation would replace the error here.
+            return type(error)
 
     task = asyncio.create_task(run())
     await asyncio.sleep(1.3)
     task.cancel()
     await asyncio.wait([task])
     assert not task.cancelled()
-    task.result()
+    assert task.result() is expected
+    assert not (await locks.lock("a").inspect()).held
+
+
+async def test_generator_that_has_carried_on_after_a_timeout_closes_at_once(locks, call):
+    async def generate():
+        async with locks.lock("a"):
+            try:
+                await asyncio.wait_for(call.run(), 1)
+            except TimeoutError:
+                yield "fallback"
+
+    started_at = time.monotonic()
+    async with contextlib.aclosing(generate()) as values:
+        assert await anext(values) == "fallback"
+    assert time.monotonic() - started_at == approx_s(1)
     assert not (await locks.lock("a").inspect()).held
 
 
