@@ -249,7 +249,7 @@ async def test_cancellation_during_the_wait_reaches_the_parent_task(
         await task
     assert time.monotonic() - started_at == approx_s(2)
     assert (await locks.list_locks()).locks == {}
-    assert caplog.text.count("in place of this error: TimeoutError") == 1
+    assert caplog.text.count("in place of TimeoutError") == 1
 
 
 @pytest.mark.parametrize("error_type", [KeyError, TimeoutError])
