@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextvars import Context
 from typing import Final
 
-from ..base.tasks import iter_cancellations, iter_error_chain, wait_shielded
+from ..base.tasks import iter_error_chain, wait_shielded
 from .controller import LeaseController
 from .thread_wait import ThreadWait, iter_frames
 
@@ -70,13 +70,13 @@ def clear_later_frames(error: BaseException) -> None:
 def _find_interruption(
     error: BaseException, earlier_cancellation: asyncio.CancelledError | None
 ) -> asyncio.CancelledError | None:
-    if isinstance(error, GeneratorExit):
-        return None  # The generator has caught any cancellation, and carried on until a `yield`.
-    for cancellation in iter_cancellations(error):
-        if cancellation is earlier_cancellation:
+    for chained in iter_error_chain(error):
+        if chained is earlier_cancellation:
             break
-        if _is_thread_running(cancellation):
-            return cancellation
+        if isinstance(chained, GeneratorExit):
+            break  # The generator has caught any earlier cancellation, and carried on to a `yield`.
+        if isinstance(chained, asyncio.CancelledError) and _is_thread_running(chained):
+            return chained
     return None
 
 

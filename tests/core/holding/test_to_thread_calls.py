@@ -301,20 +301,25 @@ class Stop(BaseException):
     pass
 
 
+def exit_in_anyio_task_group():
+    return BaseExceptionGroup("unhandled errors in a TaskGroup", [SystemExit(1)])
+
+
 @pytest.mark.parametrize(
-    ("error_type", "expected"),
+    ("make_error", "expected"),
     [
         (SystemExit, SystemExit),
         (KeyboardInterrupt, KeyboardInterrupt),
+        (exit_in_anyio_task_group, BaseExceptionGroup),
         (Stop, asyncio.CancelledError),
     ],
 )
-async def test_cancellation_during_the_wait_replaces_no_exit(locks, call, error_type, expected):
+async def test_cancellation_during_the_wait_replaces_no_exit(locks, call, make_error, expected):
     async def work():
         try:
             await asyncio.wait_for(call.run(), 1)
         except TimeoutError as error:
-            raise error_type from error
+            raise make_error() from error
 
     async def run():
         try:
@@ -332,17 +337,25 @@ async def test_cancellation_during_the_wait_replaces_no_exit(locks, call, error_
     assert not (await locks.lock("a").inspect()).held
 
 
-async def test_generator_that_has_carried_on_after_a_timeout_closes_at_once(locks, call):
+@pytest.mark.parametrize("cleanup_fails", [False, True])
+async def test_generator_that_has_carried_on_after_a_timeout_closes_at_once(
+    locks, call, cleanup_fails
+):
     async def generate():
         async with locks.lock("a"):
             try:
                 await asyncio.wait_for(call.run(), 1)
             except TimeoutError:
                 yield "fallback"
+            finally:
+                if cleanup_fails:
+                    raise KeyError
 
     started_at = time.monotonic()
-    async with contextlib.aclosing(generate()) as values:
-        assert await anext(values) == "fallback"
+    values = generate()
+    assert await anext(values) == "fallback"
+    with pytest.raises(KeyError) if cleanup_fails else contextlib.nullcontext():
+        await values.aclose()
     assert time.monotonic() - started_at == approx_s(1)
     assert not (await locks.lock("a").inspect()).held
 
