@@ -30,6 +30,15 @@ def call():
         yield created
 
 
+@pytest.fixture
+def variables(monkeypatch):
+    """Yield a weak set, in which a reference cycle keeps an object until the test ends."""
+    monkeypatch.setattr(logging.getLogger("aiodlock"), "disabled", True)  # Records keep errors.
+    gc.disable()
+    yield weakref.WeakSet()
+    gc.enable()
+
+
 async def in_lock(locks, work):
     async with locks.lock("a"):
         await work()
@@ -463,10 +472,7 @@ async def test_call_that_never_started_delays_nobody(locks, call, caplog):
 @pytest.mark.realtime
 @pytest.mark.parametrize("has_timed_out", [False, True])
 @pytest.mark.parametrize("hold", [in_lock, in_job])
-async def test_wait_keeps_no_variables_alive(locks, call, hold, has_timed_out, monkeypatch):
-    monkeypatch.setattr(logging.getLogger("aiodlock"), "disabled", True)  # Records keep errors.
-    variables = weakref.WeakSet()
-
+async def test_wait_keeps_no_variables_alive(locks, call, variables, hold, has_timed_out):
     async def work():
         variable = threading.Event()
         variables.add(variable)
@@ -481,31 +487,25 @@ async def test_wait_keeps_no_variables_alive(locks, call, hold, has_timed_out, m
         with contextlib.suppress(asyncio.CancelledError):
             await hold(locks, work)
 
-    gc.disable()
-    try:
-        with unhurried_thread_wait():
-            task = asyncio.create_task(run())
-            await call.wait_until_started()
-            for _ in range(2):
-                task.cancel()
-                await asyncio.sleep(0.05)
-                assert (await locks.lock("a").inspect()).held
-            call.end()
-            await asyncio.wait_for(task, HANG_TIMEOUT_S)
-        assert not (await locks.lock("a").inspect()).held
-        assert not variables
-    finally:
-        gc.enable()
+    with unhurried_thread_wait():
+        task = asyncio.create_task(run())
+        await call.wait_until_started()
+        for _ in range(2):
+            task.cancel()
+            await asyncio.sleep(0.05)
+            assert (await locks.lock("a").inspect()).held
+        call.end()
+        await asyncio.wait_for(task, HANG_TIMEOUT_S)
+    assert not (await locks.lock("a").inspect()).held
+    assert not variables
 
 
 @pytest.mark.parametrize("hold", [hold for hold in HOLDERS if hold is not in_job])
 @pytest.mark.parametrize("timeout", ["inner", "replaced", "outer anyio"])
 async def test_task_that_ends_as_cancelled_keeps_no_variables_alive(
-    locks, call, hold, timeout, monkeypatch
+    locks, call, variables, hold, timeout
 ):
     """A task stores its cancellation until it is awaited, which a task group never does."""
-    monkeypatch.setattr(logging.getLogger("aiodlock"), "disabled", True)  # Records keep errors.
-    variables = weakref.WeakSet()
 
     async def work():
         variable = threading.Event()
@@ -523,15 +523,11 @@ async def test_task_that_ends_as_cancelled_keeps_no_variables_alive(
         with anyio.fail_after(1 if timeout == "outer anyio" else None):
             await hold(locks, work)
 
-    gc.disable()
-    try:
-        task = asyncio.create_task(run())
-        await asyncio.sleep(1.3)
-        task.cancel()
-        call.end_after(0.1)
-        await asyncio.sleep(1)
-        assert task.cancelled()
-        del task
-        assert not variables
-    finally:
-        gc.enable()
+    task = asyncio.create_task(run())
+    await asyncio.sleep(1.3)
+    task.cancel()
+    call.end_after(0.1)
+    await asyncio.sleep(1)
+    assert task.cancelled()
+    del task
+    assert not variables
