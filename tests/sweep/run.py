@@ -51,6 +51,8 @@ class Run:
         sent: The source of each cancellation so far. The run can end before its plan does.
         raised: The exception that ended the operation, if any.
         faults: What went wrong.
+        has_scope_hit_a_timeout: Whether the parent's scope was cancelled in the same step in which
+            a timeout inside the operation fired.
     """
 
     def __init__(self, operation, plan):
@@ -58,6 +60,7 @@ class Run:
         self.sent = []
         self.raised = None
         self.faults = set()
+        self.has_scope_hit_a_timeout = False
         self._operation = operation
         self._plan = plan
         self._loop = asyncio.get_running_loop()
@@ -65,7 +68,6 @@ class Run:
         self._triggers = {}
         self._child = None
         self._earlier_cancel_count = 0
-        self._may_stray = False
 
     async def execute(self):
         parent = asyncio.create_task(self._run_parent())
@@ -81,7 +83,7 @@ class Run:
     def _check_outcome(self, parent):
         if not parent.done():
             self.faults.add(Fault.STILL_RUNNING)
-        elif parent.cancelled() and Source.CANCEL not in self.sent and not self._may_stray:
+        elif parent.cancelled() and Source.CANCEL not in self.sent:
             self.faults.add(Fault.STRAY)
 
     # The two tasks.
@@ -152,9 +154,7 @@ class Run:
         return source is not None
 
     def _cancel(self, source):
-        # If a timeout in the child has fired in the same step, asyncio drops the message by which
-        # AnyIO knows its cancellation. That happens without aiodlock too.
         if source is Source.SCOPE and self._child.cancelling() > self._earlier_cancel_count:
-            self._may_stray = True
+            self.has_scope_hit_a_timeout = True
         self.sent.append(source)
         self._triggers[source]()

@@ -1,7 +1,7 @@
 """Run each operation in a child task, and cancel it at each iteration of the event loop.
 
-`cancel_at_every_step` cancels the task that runs the operation, so a cancellation that is merely
-postponed still passes there. In a child task, it is lost as soon as the child ends.
+Other tests use `tests/support/cancellation.py`, which has no child task. A cancellation that is
+merely postponed still passes there, but in a child task, it is lost as soon as the child ends.
 
 Each test takes an operation from `operations.py` and a situation from `world.py`. It first counts
 the operation's steps, and then repeats it once for each plan of cancellations. `run.py` carries out
@@ -47,23 +47,29 @@ SEQUENCES = (
     (Source.CHILD_TIMEOUT, Source.SCOPE),
 )
 GAPS = (1, 2, 3, 5)  # The steps between two cancellations. Successive runs take turns with them.
-# At how many steps a sequence starts. For a slow and complete sweep, raise both to 200.
+# The runs for each sequence, which start it at evenly spaced steps. For a slow sweep of every step,
+# raise both to 200.
 PLAIN_CANCEL_RUNS = 48
 OTHER_SEQUENCE_RUNS = 2
 CLEANUP_S = 2.5  # Time for a cleanup, but not for a lease to expire.
 
 
-def find_excuse(fault, operation, sent):
-    """Return why a known fault has no harmless cure, or None if the fault counts."""
-    if fault is Fault.IGNORED and set(sent) == {Source.CHILD_SCOPE, Source.CANCEL}:
+def find_excuse(fault, operation, run):
+    """Return why a known fault is tolerated, or None if it must fail the test."""
+    if fault is Fault.IGNORED and set(run.sent) == {Source.CHILD_SCOPE, Source.CANCEL}:
         return (
-            "A failed block drops an AnyIO scope's cancellation, and with it any that joins it. A "
-            "shield would prevent that, but would make the scope wait for `request_timeout`."
+            "In a cancelled AnyIO scope, a failed block keeps its error, and cannot tell that "
+            "`Task.cancel()` was called too. A shield would make the scope wait for the server."
         )
-    if fault is Fault.STRAY and sent == [Source.CHILD_TIMEOUT, Source.SCOPE]:
+    if fault is Fault.STRAY and run.sent == [Source.CHILD_TIMEOUT, Source.SCOPE]:
         return (
             "A cleanup raises its first cancellation, which lacks the message by which AnyIO knows "
             "its own. Copying the message would let the scope swallow a real cancellation."
+        )
+    if fault is Fault.STRAY and run.has_scope_hit_a_timeout:
+        return (
+            "If a timeout in the child fires in the same step, asyncio drops the message by which "
+            "AnyIO knows its cancellation. That happens without aiodlock too."
         )
     if fault is Fault.ERROR_HIDDEN and operation in ("acquire", "try_acquire", "request"):
         return (
@@ -89,7 +95,7 @@ def iter_plans(step_count):
         first_step = 1 + index % stride  # Let the sequences cover different steps.
         steps = range(first_step, step_count + 1, stride)
         for step, gap in zip(steps, itertools.cycle(GAPS)):
-            yield dict(zip((step, step + gap), sequence, strict=False))
+            yield {step + position * gap: source for position, source in enumerate(sequence)}
 
 
 def find_linked(errors):
@@ -169,7 +175,7 @@ async def test_cancellation_takes_effect_and_leaves_nothing_behind(
             if leaks.count_tasks() - tasks:
                 run.faults.add(Fault.TASK_LEFT)
             for fault in run.faults:
-                if find_excuse(fault, operation, run.sent) is None:
+                if find_excuse(fault, operation, run) is None:
                     sources = " and ".join(run.sent)
                     failed_steps[f"After {sources}, {fault}"].append(min(plan))
     assert not failed_steps, f"The operation has {undisturbed.step} steps"
