@@ -35,7 +35,7 @@ def list_edits(docs: str, repository: str) -> list[tuple[str, str, str]]:
         # The status.
         ("README.md", r"is unreleased, and has", "is new, and has"),
         ("README.zh-CN.md", r"尚未发布(\W)也", r"刚刚发布\1"),
-        ("SECURITY.md", r"aiodlock has not been released.*", "The latest release gets the fixes."),
+        ("SECURITY.md", r"aiodlock has not been released yet\. ", ""),
         ("CONTRIBUTING.md", r"Until the first tag, .* After that, put each", "Put each entry"),
         ("CONTRIBUTING.md", r"(?s)Before the first release.*For each release:\n\n", ""),
     ]
