@@ -10,6 +10,10 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 OWN_FILES = (".ci/first_release.py", "tests/docs/test_first_release.py")
+HOSTED_TESTS = (
+    "The quick tests also pass on macOS and Linux arm64,\n"
+    "and some tests without a server pass on Windows."
+)
 
 
 def list_edits(docs: str, repository: str) -> list[tuple[str, str, str]]:
@@ -19,7 +23,9 @@ def list_edits(docs: str, repository: str) -> list[tuple[str, str, str]]:
     return [
         # The addresses.
         ("pyproject.toml", r"(?=\[project\.scripts\])", urls),
-        ("mkdocs.yml", r"(?=site_description:)", f"site_url: {docs}/\nrepo_url: {repository}\n"),
+        ("mkdocs.yml", r"(?=site_description:)", f"site_url: {docs}/\n"),
+        # `repo_url` would make each visitor's browser query GitHub.
+        ("mkdocs.yml", r"(copyright: .*)", rf'\1 <a href="{repository}">Source code</a>'),
         ("SECURITY.md", r"the private vulnerability reporting feature.*", reporting),
         ("README.md", r"\]\(docs/([^)]*)index\.md", rf"]({docs}/\1"),
         ("README.md", r"\]\(docs/([^)]*)\.md", rf"]({docs}/\1/"),
@@ -36,6 +42,8 @@ def list_edits(docs: str, repository: str) -> list[tuple[str, str, str]]:
         ("README.md", r"is unreleased, and has", "is new, and has"),
         ("README.zh-CN.md", r"尚未发布(\W)也", r"刚刚发布\1"),
         ("SECURITY.md", r"aiodlock has not been released yet\. ", ""),
+        ("docs/*/*.md", r"The tests have not run on macOS or Linux arm64\.", HOSTED_TESTS),
+        ("docs/*/*.md", r"part of the test suite has run, but", "the tests with a server have run"),
         ("CONTRIBUTING.md", r"Until the first tag, .* After that, put each", "Put each entry"),
         ("CONTRIBUTING.md", r"(?s)Before the first release.*For each release:\n\n", ""),
     ]
