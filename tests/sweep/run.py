@@ -16,8 +16,8 @@ import pytest
 from tests.sweep.world import WORK_S
 
 HORIZON_S = 4.5  # An operation that is still running by then, such as a job, has no more steps.
-STOP_S = 30
-SPINNING_STEPS = 100
+STOP_S = 30  # How long a cancelled parent may take to stop.
+SPINNING_STEPS = 100  # This long after the last cancellation, each step advances the clock.
 
 
 class Source(StrEnum):
@@ -67,7 +67,7 @@ class Run:
         self._horizon = self._loop.time() + HORIZON_S
         self._triggers = {}
         self._child = None
-        self._earlier_cancel_count = 0
+        self._earlier_cancel_count = 0  # The child's count in the previous step.
 
     async def execute(self):
         parent = asyncio.create_task(self._run_parent())

@@ -1,4 +1,4 @@
-"""Run each operation in a child task, and cancel it at each iteration of the event loop.
+"""Run each operation in a child task, and cancel it at many iterations of the event loop.
 
 Other tests use `tests/support/cancellation.py`, which has no child task. A cancellation that is
 merely postponed still passes there, but in a child task, it is lost as soon as the child ends.
