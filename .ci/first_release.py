@@ -12,7 +12,7 @@ ROOT = Path(__file__).resolve().parents[1]
 OWN_FILES = (".ci/first_release.py", "tests/docs/test_first_release.py")
 HOSTED_TESTS = (
     "The quick tests also pass on macOS and Linux arm64,\n"
-    "and some tests without a server pass on Windows."
+    "and a selection of tests that need no server passes on Windows."
 )
 
 
